@@ -13,7 +13,7 @@ const FILES: &[&str] = &[
     "dray/v1/containers.proto",
     "dray/v1/agent.proto",
     "dray/v1/peer.proto",
-    "dray/v1/places.proto",
+    "dray/v1/endpoints.proto",
     "dray/v1/raft.proto",
     "dray/v1/secrets.proto",
     "dray/v1/errors.proto",

@@ -14,9 +14,9 @@ use crate::cmd::{
     wait, why,
 };
 use crate::connection::Connection;
-use crate::output::Out;
+use crate::output::Printer;
 use clap::{FromArgMatches, Parser, Subcommand};
-use dray_model::secret::Kind::{Config, Secret};
+use dray_model::secret::SecretKind::{Config, Secret};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -171,7 +171,7 @@ pub(crate) enum Command {
 }
 
 /// Runs a command.
-pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let connection = &match cli.command {
         // These work without a cluster, and must work with a broken configuration file.
         Command::Context(_) | Command::Completion(_) | Command::Convert(_) | Command::Explain(_) => {
@@ -235,7 +235,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_tree_is_sound() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -251,7 +251,7 @@ mod tests {
         check(&Cli::command(), "");
     }
 
-    const UNDERSTOOD: &[&str] = &[
+    const VALID_COMMAND_LINES: &[&str] = &[
         "apply -f a.yaml -f - --dry-run --diff --wait --timeout 30s",
         "get tasks -o wide -w -l app=redis --no-headers",
         "get wl redis -o json",
@@ -344,8 +344,8 @@ mod tests {
     ];
 
     #[test]
-    fn lines_that_are_understood() {
-        for line in UNDERSTOOD {
+    fn valid_command_lines_parse() {
+        for line in VALID_COMMAND_LINES {
             let words = std::iter::once("clusterctl").chain(line.split_whitespace());
             if let Err(error) = Cli::try_parse_from(words) {
                 panic!("{line}: {error}");
@@ -355,7 +355,7 @@ mod tests {
 
     /// If an argument shared an id with a global flag, clap would assign its value to both.
     #[test]
-    fn no_argument_has_the_id_of_a_global_flag() {
+    fn argument_ids_differ_from_global_flags() {
         let top = Cli::command();
         let mut commands: Vec<_> = top.get_subcommands().collect();
         while let Some(command) = commands.pop() {
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_not_understood_are_usage_errors() {
+    fn invalid_command_lines_are_usage_errors() {
         for line in [
             "",
             "apply",

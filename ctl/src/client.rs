@@ -5,7 +5,7 @@
 
 use crate::connection::{Connection, Endpoints};
 use crate::error::CallError;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::status::{details, leader_hint, root_cause};
 use dray_proto::tls::Credentials;
 use std::cell::Cell;
@@ -14,17 +14,17 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
 /// Request timeout if `--timeout` isn't given.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for one scheduler before trying the next.
-pub(crate) const ATTEMPT: Duration = Duration::from_secs(10);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size, large enough to list all objects of a large cluster.
-pub(crate) const ANSWER_BYTES: usize = 512 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 512 << 20;
 /// Delay between retry rounds over all schedulers.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// An API client for the schedulers of one cluster.
 pub(crate) struct Client {
-    places: Vec<Place>,
+    schedulers: Vec<SchedulerChannel>,
     /// Index of the scheduler that responded last, which the next request tries first.
     current: Cell<usize>,
     timeout: Option<Duration>,
@@ -32,31 +32,31 @@ pub(crate) struct Client {
 
 /// A lazily connected gRPC channel to one scheduler.
 #[derive(Clone)]
-struct Place {
+struct SchedulerChannel {
     name: String,
     channel: Channel,
 }
 
 /// How long to keep retrying when no scheduler is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum RetryPolicy {
     /// Fail after two rounds, because there may be no scheduler at all.
-    Short,
+    FailFast,
     /// Retry until the timeout expires. Used when a scheduler responded recently.
-    Long,
+    UntilTimeout,
 }
 
 impl Client {
     /// Creates a client. Connections are established lazily, by the first request.
     pub(crate) fn new(connection: &Connection) -> anyhow::Result<Client> {
-        let places = match connection.endpoints()? {
+        let schedulers = match connection.endpoints()? {
             Endpoints::Sockets(paths) => paths.iter().map(|path| socket(path)).collect::<Result<_, _>>()?,
             Endpoints::Servers { servers, files } => {
                 let credentials = Credentials::load(&files)?;
                 servers.iter().map(|server| tcp(&credentials, server)).collect::<Result<_, _>>()?
             }
         };
-        Ok(Client { places, current: Cell::new(0), timeout: connection.timeout })
+        Ok(Client { schedulers, current: Cell::new(0), timeout: connection.timeout })
     }
 
     /// Returns the value of `--timeout`, if given.
@@ -65,8 +65,8 @@ impl Client {
     }
 
     /// Whether a request that failed with `status` may succeed on another scheduler.
-    pub(crate) fn may_try_again(status: &Status) -> bool {
-        Trouble::of(status).is_some()
+    pub(crate) fn is_retryable(status: &Status) -> bool {
+        RetryReason::of(status).is_some()
     }
 
     /// Sends a request, failing over until a scheduler responds. `request` is called once per attempt and
@@ -75,7 +75,7 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with(Patience::Short, Some(ATTEMPT), request).await
+        self.call_with(RetryPolicy::FailFast, Some(ATTEMPT_TIMEOUT), request).await
     }
 
     /// Sends a request to every scheduler concurrently. Returns the responses that arrive within `limit`,
@@ -88,70 +88,73 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let answers = self.places.iter().map(async |place| {
-            let answer = limited(Some(limit), request(place.channel.clone())).await.ok()?;
-            let client = Client { places: vec![place.clone()], current: Cell::new(0), timeout: self.timeout };
-            Some((client, answer.into_inner()))
+        let responses = self.schedulers.iter().map(async |scheduler| {
+            let response = with_timeout(Some(limit), request(scheduler.channel.clone())).await.ok()?;
+            let client =
+                Client { schedulers: vec![scheduler.clone()], current: Cell::new(0), timeout: self.timeout };
+            Some((client, response.into_inner()))
         });
-        futures::future::join_all(answers).await.into_iter().flatten().collect()
+        futures::future::join_all(responses).await.into_iter().flatten().collect()
     }
 
     /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt` is `None`,
     /// an attempt is limited only by `--timeout`.
     pub(crate) async fn call_with<T, F>(
         &self,
-        patience: Patience,
+        retry: RetryPolicy,
         attempt: Option<Duration>,
         request: impl Fn(Channel) -> F,
     ) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + self.timeout.unwrap_or(TIMEOUT);
-        let mut round = Round::default();
+        let deadline = Instant::now() + self.timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
+        let mut round = RetryRound::default();
         loop {
-            let place = &self.places[self.current.get()];
+            let place = &self.schedulers[self.current.get()];
             let left = deadline.saturating_duration_since(Instant::now());
             let limit = attempt.map(|limit| limit.min(left)).or(self.timeout.map(|_| left));
-            let status = match limited(limit, request(place.channel.clone())).await {
+            let status = match with_timeout(limit, request(place.channel.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            let Some(trouble) = Trouble::of(&status) else { return Err(CallError::Refused(status.into())) };
-            round.tried.push(Tried { place: place.name.clone(), trouble, status });
-            self.current.set((self.current.get() + 1) % self.places.len());
-            if round.tried.len() < self.places.len() {
+            let Some(reason) = RetryReason::of(&status) else {
+                return Err(CallError::Refused(status.into()));
+            };
+            round.tried.push(FailedAttempt { scheduler: place.name.clone(), reason, status });
+            self.current.set((self.current.get() + 1) % self.schedulers.len());
+            if round.tried.len() < self.schedulers.len() {
                 continue;
             }
-            if round.is_last(patience) || Instant::now() + PAUSE >= deadline {
+            if round.is_last(retry) || Instant::now() + RETRY_DELAY >= deadline {
                 return Err(round.error());
             }
-            tokio::time::sleep(PAUSE).await;
-            round = Round { number: round.number + 1, tried: Vec::new() };
+            tokio::time::sleep(RETRY_DELAY).await;
+            round = RetryRound { number: round.number + 1, tried: Vec::new() };
         }
     }
 }
 
 /// Creates a channel to a scheduler's Unix socket.
-fn socket(path: &std::path::Path) -> anyhow::Result<Place> {
+fn socket(path: &std::path::Path) -> anyhow::Result<SchedulerChannel> {
     let path = std::path::absolute(path)?;
     let endpoint = Endpoint::from_shared(format!("unix://{}", path.display()))?;
-    Ok(Place { name: path.display().to_string(), channel: endpoint.connect_lazy() })
+    Ok(SchedulerChannel { name: path.display().to_string(), channel: endpoint.connect_lazy() })
 }
 
-/// Creates a TLS channel to a scheduler at `HOST:PORT`.
-fn tcp(credentials: &Credentials, server: &str) -> anyhow::Result<Place> {
+/// Creates a TLS channel to a scheduler at `RESTIC_HOST:PORT`.
+fn tcp(credentials: &Credentials, server: &str) -> anyhow::Result<SchedulerChannel> {
     let malformed =
         || anyhow::anyhow!("invalid server address {server:?}: must be HOST:PORT, e.g. 10.0.0.5:7000");
     let (host, port) = server.rsplit_once(':').ok_or_else(malformed)?;
     if host.is_empty() || port.parse::<u16>().is_err() {
         return Err(malformed());
     }
-    let channel = credentials.channel_to(server, Whom::AnyScheduler)?;
-    Ok(Place { name: server.to_owned(), channel })
+    let channel = credentials.channel_to(server, ExpectedPeer::AnyScheduler)?;
+    Ok(SchedulerChannel { name: server.to_owned(), channel })
 }
 
-async fn limited<T>(
+async fn with_timeout<T>(
     limit: Option<Duration>,
     request: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -165,29 +168,29 @@ async fn limited<T>(
 
 /// Why a request is retried on another scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trouble {
+enum RetryReason {
     /// The connection failed.
     Unreachable,
     /// The scheduler is temporarily unavailable: it has no leader, or the request timed out.
-    NotNow,
+    Transient,
     /// The scheduler responded that it can't reach an upstream peer, such as a node.
-    Behind,
+    UpstreamUnreachable,
 }
 
-impl Trouble {
+impl RetryReason {
     /// Classifies a status. Returns `None` if it is the cluster's final response and must not be retried.
-    fn of(status: &Status) -> Option<Trouble> {
+    fn of(status: &Status) -> Option<RetryReason> {
         match status.code() {
-            Code::Unavailable if root_cause(status).is_some() => Some(Trouble::Unreachable),
+            Code::Unavailable if root_cause(status).is_some() => Some(RetryReason::Unreachable),
             Code::Unavailable if matches!(details(status).reason.as_str(), "NoLeader" | "Unknown") => {
-                Some(Trouble::NotNow)
+                Some(RetryReason::Transient)
             }
-            Code::Unavailable => Some(Trouble::Behind),
-            Code::DeadlineExceeded => Some(Trouble::NotNow),
+            Code::Unavailable => Some(RetryReason::UpstreamUnreachable),
+            Code::DeadlineExceeded => Some(RetryReason::Transient),
             Code::Unknown | Code::Cancelled | Code::Internal => {
-                root_cause(status).map(|_| Trouble::Unreachable)
+                root_cause(status).map(|_| RetryReason::Unreachable)
             }
-            Code::FailedPrecondition => leader_hint(status).map(|_| Trouble::NotNow),
+            Code::FailedPrecondition => leader_hint(status).map(|_| RetryReason::Transient),
             Code::Ok
             | Code::InvalidArgument
             | Code::NotFound
@@ -205,36 +208,38 @@ impl Trouble {
 
 /// One retry pass over all schedulers.
 #[derive(Default)]
-struct Round {
+struct RetryRound {
     number: u32,
-    tried: Vec<Tried>,
+    tried: Vec<FailedAttempt>,
 }
 
 /// A failed attempt on one scheduler.
-struct Tried {
-    place: String,
-    trouble: Trouble,
+struct FailedAttempt {
+    scheduler: String,
+    reason: RetryReason,
     status: Status,
 }
 
-impl Round {
+impl RetryRound {
     /// Whether to stop retrying after this round.
-    fn is_last(&self, patience: Patience) -> bool {
-        let temporary = self.tried.iter().any(|tried| tried.trouble == Trouble::NotNow);
-        patience == Patience::Short && !temporary && self.number > 0
+    fn is_last(&self, retry: RetryPolicy) -> bool {
+        let temporary = self.tried.iter().any(|tried| tried.reason == RetryReason::Transient);
+        retry == RetryPolicy::FailFast && !temporary && self.number > 0
     }
 
     /// Returns the error to report: a scheduler's error response if there was one, otherwise that none
     /// responded.
     fn error(self) -> CallError {
-        let why = |tried: &Tried| root_cause(&tried.status).unwrap_or_else(|| tried.status.message().into());
-        let places = self.tried.iter().map(|tried| (tried.place.clone(), why(tried))).collect();
-        let answer = self.tried.into_iter().find(|tried| tried.trouble != Trouble::Unreachable);
+        let why = |tried: &FailedAttempt| {
+            root_cause(&tried.status).unwrap_or_else(|| tried.status.message().into())
+        };
+        let places = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
+        let answer = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
         match answer {
             Some(answer) if answer.status.code() != Code::DeadlineExceeded => {
                 CallError::Refused(answer.status.into())
             }
-            Some(_) | None => CallError::NoAnswer { tried: places },
+            Some(_) | None => CallError::Unreachable { tried: places },
         }
     }
 }
@@ -245,40 +250,41 @@ mod tests {
     use dray_proto::status::{not_leader, with_reason};
 
     #[test]
-    fn only_what_another_scheduler_may_do_better_is_tried_again() {
+    fn classifies_retryable_statuses() {
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let mut lost = Status::new(Code::Unavailable, "transport error");
         lost.set_source(std::sync::Arc::new(broken));
         for (status, trouble) in [
-            (lost, Some(Trouble::Unreachable)),
-            (with_reason(Code::Unavailable, "NoLeader", "election"), Some(Trouble::NotNow)),
-            (not_leader(Some("10.77.0.1:7000")), Some(Trouble::NotNow)),
-            (Status::deadline_exceeded("slow"), Some(Trouble::NotNow)),
-            (Status::unavailable("node-1: no connection"), Some(Trouble::Behind)),
+            (lost, Some(RetryReason::Unreachable)),
+            (with_reason(Code::Unavailable, "NoLeader", "election"), Some(RetryReason::Transient)),
+            (not_leader(Some("10.77.0.1:7000")), Some(RetryReason::Transient)),
+            (Status::deadline_exceeded("slow"), Some(RetryReason::Transient)),
+            (Status::unavailable("node-1: no connection"), Some(RetryReason::UpstreamUnreachable)),
             (Status::failed_precondition("not running"), None),
             (Status::internal("a defect"), None),
             (Status::not_found("no such task"), None),
         ] {
-            assert_eq!(Trouble::of(&status), trouble, "{status:?}");
+            assert_eq!(RetryReason::of(&status), trouble, "{status:?}");
         }
     }
 
     #[test]
-    fn rounds_end_soon_where_nobody_is_and_the_best_reason_is_told() {
-        let tried = |trouble, status| Tried { place: "a".into(), trouble, status };
-        let dead = || tried(Trouble::Unreachable, Status::unavailable("refused"));
-        let electing =
-            || tried(Trouble::NotNow, with_reason(Code::Unavailable, "NoLeader", "no leader is known"));
-        for (number, tried, patience, last) in [
-            (0, vec![dead()], Patience::Short, false),
-            (1, vec![dead()], Patience::Short, true),
-            (9, vec![dead()], Patience::Long, false),
-            (9, vec![dead(), electing()], Patience::Short, false),
+    fn fails_fast_when_unreachable_and_reports_best_error() {
+        let tried = |reason, status| FailedAttempt { scheduler: "a".into(), reason, status };
+        let dead = || tried(RetryReason::Unreachable, Status::unavailable("refused"));
+        let electing = || {
+            tried(RetryReason::Transient, with_reason(Code::Unavailable, "NoLeader", "no leader is known"))
+        };
+        for (number, tried, retry, last) in [
+            (0, vec![dead()], RetryPolicy::FailFast, false),
+            (1, vec![dead()], RetryPolicy::FailFast, true),
+            (9, vec![dead()], RetryPolicy::UntilTimeout, false),
+            (9, vec![dead(), electing()], RetryPolicy::FailFast, false),
         ] {
-            assert_eq!(Round { number, tried }.is_last(patience), last);
+            assert_eq!(RetryRound { number, tried }.is_last(retry), last);
         }
-        let error = Round { number: 1, tried: vec![dead(), electing()] }.error();
+        let error = RetryRound { number: 1, tried: vec![dead(), electing()] }.error();
         assert_eq!(error.to_string(), "no leader is known (NoLeader)");
-        assert!(Round { number: 1, tried: vec![dead()] }.error().to_string().contains("a: refused"));
+        assert!(RetryRound { number: 1, tried: vec![dead()] }.error().to_string().contains("a: refused"));
     }
 }

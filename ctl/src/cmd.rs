@@ -44,13 +44,13 @@ pub(crate) mod volume;
 pub(crate) mod wait;
 pub(crate) mod why;
 
-use crate::error::Usage;
-use crate::object::{Kind, Target};
-use crate::output::{Format, Style};
+use crate::error::UsageError;
+use crate::object::{ObjectKind, ObjectSelection};
+use crate::output::{Format, PrintOptions};
 use dray_linux::clock::unix_ms;
 
 /// The exit code after Ctrl-C, as shells have it.
-const INTERRUPTED: u8 = 130;
+const EXIT_INTERRUPTED: u8 = 130;
 
 /// Generates an idempotency key, so that the schedulers apply a retried write only once.
 fn request_id() -> String {
@@ -58,8 +58,8 @@ fn request_id() -> String {
 }
 
 /// Returns the output style for `format`, with ages relative to the current time.
-fn style(format: Format) -> Style {
-    Style { format, headers: true, now_ms: unix_ms() }
+fn style(format: Format) -> PrintOptions {
+    PrintOptions { format, headers: true, now_ms: unix_ms() }
 }
 
 /// Returns the suffix that marks `--dry-run` output.
@@ -69,10 +69,15 @@ fn dry_suffix(dry_run: bool) -> &'static str {
 
 /// Parses workload names from command-line arguments. `done` is the past participle for the error message,
 /// such as "scaled".
-fn workloads(words: &[String], done: &str) -> anyhow::Result<Vec<String>> {
-    let Target { kind, names } = Target::parse_of(Kind::Workload, words)?;
-    if kind != Kind::Workload {
-        return Err(Usage(format!("only workloads can be {done}, not objects of kind {}", kind.word())).into());
+fn workloads(args: &[String], verb: &str) -> anyhow::Result<Vec<String>> {
+    let ObjectSelection { kind, names } =
+        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args)?;
+    if kind != ObjectKind::Workload {
+        return Err(UsageError(format!(
+            "only workloads can be {verb}, not objects of kind {}",
+            kind.singular()
+        ))
+        .into());
     }
     Ok(names)
 }

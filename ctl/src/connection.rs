@@ -47,9 +47,9 @@ pub(crate) enum Endpoints {
     Sockets(Vec<PathBuf>),
     /// TCP addresses of schedulers, and the TLS certificates to connect with.
     Servers {
-        /// The address of each scheduler, as `HOST:PORT`.
+        /// The address of each scheduler, as `RESTIC_HOST:PORT`.
         servers: Vec<String>,
-        files: tls::Files,
+        files: tls::CertificateFiles,
     },
 }
 
@@ -62,7 +62,9 @@ pub(crate) enum EndpointsError {
     )]
     NoCertificates,
     /// Certificates were given, but the connection would use a Unix socket, which ignores them.
-    #[error("--cert-dir, --ca, --cert and --key require --server HOST:PORT: Unix sockets do not use certificates")]
+    #[error(
+        "--cert-dir, --ca, --cert and --key require --server HOST:PORT: Unix sockets do not use certificates"
+    )]
     UnusedCertificates,
     /// No scheduler was specified, and none was found on this machine.
     #[error(
@@ -76,7 +78,7 @@ pub(crate) enum EndpointsError {
 }
 
 /// Access to environment variables and the file system, injectable for tests.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct HostEnv<'a> {
     /// Reads an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
     /// Lists the sockets of the local cluster in a directory, in the order of its schedulers.
@@ -88,11 +90,7 @@ pub(crate) struct Surroundings<'a> {
 impl Connection {
     /// Resolves the schedulers to connect to from flags, then environment variables, then local sockets.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, EndpointsError> {
-        self.endpoints_in(&Surroundings {
-            variable: &variable,
-            sockets: &sockets,
-            exists: &|path| path.exists(),
-        })
+        self.endpoints_in(&HostEnv { variable: &variable, sockets: &sockets, exists: &|path| path.exists() })
     }
 
     /// Returns the directory of the targeted local cluster, whether or not it is running, or `None` if
@@ -115,32 +113,32 @@ impl Connection {
         meant.then_some(local)
     }
 
-    fn endpoints_in(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
+    fn endpoints_in(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
         let has_certificate =
             [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
-        match self.choose(around)? {
+        match self.choose(host)? {
             Endpoints::Sockets(_) if has_certificate => Err(EndpointsError::UnusedCertificates),
             endpoints => Ok(endpoints),
         }
     }
 
-    fn choose(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
-        let local = local_dir(around.variable);
+    fn choose(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
+        let local = local_dir(host.variable);
         if let Some(socket) = &self.socket {
             return Ok(Endpoints::Sockets(vec![socket.clone()]));
         }
         if !self.server.is_empty() {
-            return self.with_certificates(self.server.clone(), &local, around);
+            return self.with_certificates(self.server.clone(), &local, host);
         }
-        if let Some(socket) = (around.variable)("DRAY_SOCKET") {
+        if let Some(socket) = (host.variable)("DRAY_SOCKET") {
             return Ok(Endpoints::Sockets(vec![socket.into()]));
         }
-        if let Some(servers) = (around.variable)("DRAY_SERVER") {
+        if let Some(servers) = (host.variable)("DRAY_SERVER") {
             let servers = servers.split(',').map(|server| server.trim().to_owned()).collect();
-            return self.with_certificates(servers, &local, around);
+            return self.with_certificates(servers, &local, host);
         }
-        let mut sockets = (around.sockets)(&local);
-        sockets.extend(Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (around.exists)(path)));
+        let mut sockets = (host.sockets)(&local);
+        sockets.extend(Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (host.exists)(path)));
         if sockets.is_empty() {
             return Err(EndpointsError::NoCluster { local: local.display().to_string() });
         }
@@ -153,16 +151,16 @@ impl Connection {
         &self,
         servers: Vec<String>,
         local: &Path,
-        around: &Surroundings<'_>,
+        host: &HostEnv<'_>,
     ) -> Result<Endpoints, EndpointsError> {
-        let admin = Some(local.join("admin")).filter(|dir| (around.exists)(dir));
-        let named = self.cert_dir.clone().or_else(|| (around.variable)("DRAY_CERT_DIR").map(PathBuf::from));
+        let admin = Some(local.join("admin")).filter(|dir| (host.exists)(dir));
+        let named = self.cert_dir.clone().or_else(|| (host.variable)("DRAY_CERT_DIR").map(PathBuf::from));
         let context = named.or(admin);
         let file = |flag: &Option<PathBuf>, name: &str| {
             let inside = || context.as_ref().map(|dir| dir.join(name));
             flag.clone().or_else(inside).ok_or(EndpointsError::NoCertificates)
         };
-        let files = tls::Files {
+        let files = tls::CertificateFiles {
             ca: file(&self.ca, "ca.pem")?,
             cert: file(&self.cert, "cert.pem")?,
             key: file(&self.key, "key.pem")?,
@@ -185,7 +183,7 @@ mod tests {
     use super::*;
 
     fn decide(flags: &Connection, variables: &[(&str, &str)], there: &[&str]) -> String {
-        let around = Surroundings {
+        let around = HostEnv {
             variable: &|name| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned()),
             sockets: &|dir| {
                 let sockets = (1..=2).map(|n| dir.join(format!("scheduler-{n}/api.sock")));
@@ -201,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_environment_over_what_there_is() {
+    fn flags_override_environment_and_discovery() {
         let none = Connection::default();
         let socket = Connection { socket: Some("/s".into()), ..Default::default() };
         let server = Connection { server: vec!["a:1".into()], ..Default::default() };
@@ -249,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_cluster_is_meant_unless_another_one_is_named() {
+    fn defaults_to_local_cluster() {
         let named = |server: &[&str], socket: Option<&str>| Connection {
             server: server.iter().map(|server| (*server).to_owned()).collect(),
             socket: socket.map(PathBuf::from),

@@ -6,7 +6,7 @@ use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{GetRequest, TaskConnections};
 
 /// Fetches the per-task counts of external connections that are routed through `node`.
-pub(crate) async fn through(client: &Client, node: &str) -> Result<Vec<TaskConnections>, CallError> {
+pub(crate) async fn routed_through(client: &Client, node: &str) -> Result<Vec<TaskConnections>, CallError> {
     let request = GetRequest { name: node.to_owned() };
     let call = async |channel| NodesClient::new(channel).connections(request.clone()).await;
     Ok(client.call(call).await?.tasks)

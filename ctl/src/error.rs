@@ -14,7 +14,7 @@ pub(crate) enum CallError {
         check that the cluster is running (`clusterctl local status`), or specify another scheduler with --server HOST:PORT or --socket PATH",
         .tried.iter().map(|(place, trouble)| format!("\n  {place}: {trouble}")).collect::<String>()
     )]
-    NoAnswer {
+    Unreachable {
         /// The address of each scheduler tried, and its error.
         tried: Vec<(String, String)>,
     },
@@ -27,7 +27,7 @@ impl CallError {
     /// Returns the gRPC code of the cluster's response, if there was one.
     pub(crate) fn code(&self) -> Option<Code> {
         match self {
-            CallError::NoAnswer { .. } => None,
+            CallError::Unreachable { .. } => None,
             CallError::Refused(refusal) => Some(refusal.0.code()),
         }
     }
@@ -52,9 +52,9 @@ impl fmt::Display for Refusal {
         match details.violations.as_slice() {
             [] => write!(f, "{} ({reason})", self.0.message())?,
             [only] => write!(f, "{}: {} ({reason})", only.field, only.problem)?,
-            several => {
+            violations => {
                 write!(f, "the request is invalid ({reason}):")?;
-                for violation in several {
+                for violation in violations {
                     write!(f, "\n  {}: {}", violation.field, violation.problem)?;
                 }
             }
@@ -89,9 +89,9 @@ fn code_name(code: Code) -> &'static str {
 /// Returns a hint for status codes whose remedy isn't obvious.
 fn hint(code: Code) -> Option<&'static str> {
     match code {
-        Code::Unauthenticated => Some(
-            "hint: use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)",
-        ),
+        Code::Unauthenticated => {
+            Some("hint: use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)")
+        }
         Code::Unimplemented => Some(
             "hint: the scheduler is older than clusterctl and does not support this request; see `clusterctl version`",
         ),
@@ -116,26 +116,26 @@ fn hint(code: Code) -> Option<&'static str> {
 /// A command-line usage error. `clusterctl` exits with code 2.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Usage(pub(crate) String);
+pub(crate) struct UsageError(pub(crate) String);
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use dray_model::validate::Violation;
-    use dray_proto::convert::Invalid;
+    use dray_proto::convert::ValidationError;
     use dray_proto::status::with_reason;
 
     #[test]
-    fn refusals_are_told_to_people() {
+    fn formats_refusals() {
         let violation = |field: &str| Violation { field: field.into(), problem: "is bad".into() };
-        let two = Invalid { violations: vec![violation("a"), violation("b[0]")] };
+        let two = ValidationError { violations: vec![violation("a"), violation("b[0]")] };
         for (status, text) in [
             (
                 with_reason(Code::NotFound, "UnknownTask", "there is no task x-0"),
                 "there is no task x-0 (UnknownTask)",
             ),
             (Status::new(Code::Aborted, "changed"), "changed (Aborted)"),
-            (Invalid::field("task", "is bad").into(), "task: is bad (Invalid)"),
+            (ValidationError::field("task", "is bad").into(), "task: is bad (Invalid)"),
             (two.into(), "the request is invalid (Invalid):\n  a: is bad\n  b[0]: is bad"),
         ] {
             assert_eq!(CallError::from(Refusal::from(status)).to_string(), text);

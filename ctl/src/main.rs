@@ -27,10 +27,12 @@ fn main() -> ExitCode {
         .var(cmd::completion::VARIABLE)
         .complete();
     let cli = cli::Cli::from_args();
-    let mut out = output::Out::standard();
+    let mut out = output::Printer::standard();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
-        Err(cause) => return out.failure(&anyhow::Error::new(cause).context("failed to start the async runtime")),
+        Err(cause) => {
+            return out.failure(&anyhow::Error::new(cause).context("failed to start the async runtime"));
+        }
     };
     let result = runtime.block_on(cli::run(cli, &mut out));
     // A thread blocked on reading the terminal can't be stopped, so don't wait for it.

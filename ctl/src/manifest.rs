@@ -21,33 +21,33 @@ mod suggest;
 mod types;
 
 pub(crate) use compose::ComposeArgs;
-pub(crate) use parse::Status;
-pub(crate) use problem::{Problem, Problems};
+pub(crate) use parse::ManifestStatus;
+pub(crate) use problem::{ManifestProblem, ManifestProblems};
 pub(crate) use secret::SecretDocument;
-pub(crate) use spec::Spec;
+pub(crate) use spec::ManifestSpec;
 pub(crate) use types::{API_VERSION, Manifest};
 
 use dray_model::validate::{schedule_violations, violations};
-use index::Index;
-use parse::Parsed;
-use source::Source;
+use index::FieldIndex;
+use parse::ParsedDocument;
+use source::ManifestFile;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A parsed workload manifest, with the source position of each field.
 #[derive(Debug, Clone)]
-pub(crate) struct Document {
+pub(crate) struct WorkloadDocument {
     pub(crate) manifest: Manifest,
     /// The stored version that the manifest is based on, if it came from `get -o yaml`.
-    pub(crate) status: Status,
-    source: Arc<Source>,
-    index: Index,
+    pub(crate) status: ManifestStatus,
+    source: Arc<ManifestFile>,
+    index: FieldIndex,
 }
 
-impl Document {
+impl WorkloadDocument {
     /// Builds a problem that points at `field`, or at its nearest parent if the document omits the field.
-    pub(crate) fn problem(&self, field: &str, problem: &str) -> Problem {
-        Problem::at(&self.source, self.index.place(field), field, problem)
+    pub(crate) fn problem(&self, field: &str, problem: &str) -> ManifestProblem {
+        ManifestProblem::at(&self.source, self.index.position(field), field, problem)
     }
 }
 
@@ -55,7 +55,7 @@ impl Document {
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
     /// Workloads, in document order.
-    pub(crate) workloads: Vec<Document>,
+    pub(crate) workloads: Vec<WorkloadDocument>,
     /// Secrets and configs.
     pub(crate) secrets: Vec<SecretDocument>,
     /// The Compose project that documents were generated from, if any.
@@ -63,7 +63,7 @@ pub(crate) struct Manifests {
 }
 
 /// Reads and validates all manifests and Compose files passed with `-f`.
-pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, Problems> {
+pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, ManifestProblems> {
     let (sources, mut problems) = source::read(files);
     let mut all = Manifests::default();
     let (compose_files, sources): (Vec<_>, Vec<_>) =
@@ -74,26 +74,31 @@ pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests,
     problems.extend(all.add_project(compose_files, compose));
     problems.extend(duplicates(&all.workloads));
     if all.workloads.is_empty() && all.secrets.is_empty() && problems.is_empty() {
-        let names: Vec<&str> = files.iter().map(|name| source::shown(name)).collect();
-        problems.push(Problem::of(&names.join(", "), "no manifests found; nothing to do"));
+        let names: Vec<&str> = files.iter().map(|name| source::display_name(name)).collect();
+        problems.push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
     }
-    if problems.is_empty() { Ok(all) } else { Err(Problems(problems)) }
+    if problems.is_empty() { Ok(all) } else { Err(ManifestProblems(problems)) }
 }
 
 impl Manifests {
     /// Adds the documents of a file and returns their problems.
-    fn add(&mut self, source: &Arc<Source>) -> Vec<Problem> {
+    fn add(&mut self, source: &Arc<ManifestFile>) -> Vec<ManifestProblem> {
         let mut problems = Vec::new();
         for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(vec![problem])]) {
             match document {
-                Ok(Parsed::Workload(document)) => {
-                    problems.extend(check(&document));
+                Ok(ParsedDocument::Workload(document)) => {
+                    problems.extend(validate(&document));
                     self.workloads.push(*document);
                 }
-                Ok(Parsed::Secret(secret)) if self.secrets.iter().any(|other| other.id == secret.id) => {
-                    problems.push(Problem::of(&source.name, &format!("{} is already defined", secret.id)));
+                Ok(ParsedDocument::Secret(secret))
+                    if self.secrets.iter().any(|other| other.id == secret.id) =>
+                {
+                    problems.push(ManifestProblem::in_file(
+                        &source.name,
+                        &format!("{} is already defined", secret.id),
+                    ));
                 }
-                Ok(Parsed::Secret(secret)) => self.secrets.push(secret),
+                Ok(ParsedDocument::Secret(secret)) => self.secrets.push(secret),
                 Err(found) => problems.extend(found),
             }
         }
@@ -102,10 +107,14 @@ impl Manifests {
 }
 
 /// Validates the API version, metadata and spec of a parsed workload.
-fn check(document: &Document) -> Vec<Problem> {
+fn validate(document: &WorkloadDocument) -> Vec<ManifestProblem> {
     let manifest = &document.manifest;
-    let version = (manifest.api_version != API_VERSION)
-        .then(|| document.problem("apiVersion", &format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version)));
+    let version = (manifest.api_version != API_VERSION).then(|| {
+        document.problem(
+            "apiVersion",
+            &format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version),
+        )
+    });
     let mut found = violations(&manifest.metadata.name, &manifest.metadata.labels, &manifest.spec.0);
     found.extend(schedule_violations(&manifest.spec.0));
     let found = found.iter().map(|violation| document.problem(&violation.field, &violation.problem));
@@ -113,11 +122,11 @@ fn check(document: &Document) -> Vec<Problem> {
 }
 
 /// Reports each workload that reuses the name of an earlier one.
-fn duplicates(documents: &[Document]) -> Vec<Problem> {
+fn duplicates(documents: &[WorkloadDocument]) -> Vec<ManifestProblem> {
     let mut seen = BTreeMap::new();
     let mut problems = Vec::new();
     for document in documents {
-        let place = document.index.place("metadata.name");
+        let place = document.index.position("metadata.name");
         let at = format!("{}:{}", document.source.name, place.line);
         if let Some(first) = seen.get(&document.manifest.metadata.name) {
             let problem = format!("{:?} is already defined at {first}", document.manifest.metadata.name);

@@ -8,12 +8,13 @@
 /// `$all` is the field of the list response that holds the objects.
 macro_rules! requests {
     ($kind:ident, $client:ident, $all:ident) => {
-        async fn list(channel: super::Channel, request: super::ListRequest) -> super::Answer<Vec<Self>> {
-            let mut client = $client::new(channel).max_decoding_message_size(crate::client::ANSWER_BYTES);
+        async fn list(channel: super::Channel, request: super::ListRequest) -> super::RpcResult<Vec<Self>> {
+            let mut client =
+                $client::new(channel).max_decoding_message_size(crate::client::RESPONSE_BYTES_MAX);
             Ok(client.list(request).await?.map(|answer| answer.$all))
         }
 
-        async fn get(channel: super::Channel, request: super::GetRequest) -> super::Answer<Self> {
+        async fn get(channel: super::Channel, request: super::GetRequest) -> super::RpcResult<Self> {
             $client::new(channel).get(request).await
         }
 
@@ -38,10 +39,10 @@ mod task;
 mod volume;
 mod workload;
 
-pub(crate) use checkpoint::figures;
-pub(crate) use migration::{MigrationView, TermsView, positive};
+pub(crate) use checkpoint::checkpoint_stats;
+pub(crate) use migration::{MigrationParamsView, MigrationView, positive};
 pub(crate) use node::cpu;
-pub(crate) use target::{Target, bare, known_kinds};
+pub(crate) use target::{ObjectSelection, bare_name, known_kinds};
 pub(crate) use task::{is_ready, is_running, status as task_status, tasks_of};
 pub(crate) use workload::{is_job, runs};
 
@@ -64,16 +65,16 @@ mod wire {
 }
 
 /// The result of a gRPC call to a scheduler.
-pub(crate) type Answer<T> = Result<Response<T>, Status>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// An RPC that only some object kinds support.
-type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = Answer<A>>>>;
+type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = RpcResult<A>>>>;
 
 /// Opens a watch stream for one object kind.
 pub(crate) type Watch = Call<WatchRequest, Streaming<WatchResponse>>;
 
 /// Static metadata about an object kind, used by the generic commands.
-pub(crate) struct Facts {
+pub(crate) struct KindInfo {
     /// The kind's names: singular, plural and short.
     pub(crate) names: [&'static str; 3],
     /// Table column headers.
@@ -81,10 +82,10 @@ pub(crate) struct Facts {
     /// Additional column headers for `-o wide`.
     pub(crate) wide_columns: &'static [&'static str],
     /// The kinds of related objects that `describe` lists below an object of this kind, in order.
-    pub(crate) parts: &'static [Kind],
+    pub(crate) related: &'static [ObjectKind],
     /// Maximum number of objects of this kind that `describe` lists below another object. The most recent are
     /// shown.
-    pub(crate) latest: usize,
+    pub(crate) max_listed: usize,
     /// Deletes an object and returns its name. `None` if users can't delete objects of this kind.
     pub(crate) delete: Option<Call<Deletion, String>>,
 }
@@ -109,13 +110,13 @@ pub(crate) type Cells = (Vec<String>, Vec<String>);
 
 /// How relevant an object is for troubleshooting, most relevant first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Interest {
+pub(crate) enum DebugPriority {
     /// The object has failed or keeps failing.
     Failed,
     /// The object is in a transitional state.
-    UnderWay,
+    InProgress,
     /// The object is a running task.
-    Runs,
+    Running,
     /// The object is in its desired state.
     Settled,
 }
@@ -123,24 +124,23 @@ pub(crate) enum Interest {
 /// The kind-specific behavior of an API object: how it is fetched and displayed.
 pub(crate) trait ApiObject {
     /// Returns the static metadata of this kind.
-    fn facts() -> Facts
+    fn info() -> KindInfo
     where
         Self: Sized;
 
     /// Lists the objects of this kind that match the request's selector.
-    async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>>
+    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>>
     where
         Self: Sized;
 
     /// Fetches an object by name.
-    async fn get(channel: Channel, request: GetRequest) -> Answer<Self>
+    async fn get(channel: Channel, request: GetRequest) -> RpcResult<Self>
     where
         Self: Sized,
     {
         let all = Self::list(channel, ListRequest::default()).await?.into_inner();
         let found = all.into_iter().find(|object| object.name() == request.name);
-        let missing =
-            || Status::not_found(format!("{} {} not found", Self::facts().names[0], request.name));
+        let missing = || Status::not_found(format!("{} {} not found", Self::info().names[0], request.name));
         found.map(Response::new).ok_or_else(missing)
     }
 
@@ -182,13 +182,13 @@ pub(crate) trait ApiObject {
     fn describe(&self, now_ms: u64) -> anyhow::Result<String>;
 
     /// Whether the object belongs to the object with this kind and name.
-    fn is_part_of(&self, _: Kind, _: &str) -> bool {
+    fn is_part_of(&self, _: ObjectKind, _: &str) -> bool {
         false
     }
 
     /// The object's priority for inclusion in a debug bundle.
-    fn interest(&self) -> Interest {
-        Interest::Settled
+    fn debug_priority(&self) -> DebugPriority {
+        DebugPriority::Settled
     }
 
     /// Returns the workload spec embedded in the object, whose environment values a debug bundle must redact.
@@ -207,47 +207,47 @@ pub(crate) trait ApiObject {
     }
 }
 
-/// Generates [`Kind`] and [`Object`] from a list of API message types.
+/// Generates [`ObjectKind`] and [`Object`] from a list of API message types.
 macro_rules! kinds {
     ($($kind:ident),+ $(,)?) => {
         /// A kind of API object.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub(crate) enum Kind { $($kind),+ }
+        pub(crate) enum ObjectKind { $($kind),+ }
 
         /// An API object of any kind.
         #[derive(Debug, Clone, PartialEq)]
         pub(crate) enum Object { $($kind(wire::$kind)),+ }
 
-        impl Kind {
+        impl ObjectKind {
             /// All kinds, in display order.
-            pub(crate) const ALL: &[Kind] = &[$(Kind::$kind),+];
+            pub(crate) const ALL: &[ObjectKind] = &[$(ObjectKind::$kind),+];
 
             /// Returns the static metadata of this kind.
-            pub(crate) fn facts(self) -> Facts {
-                match self { $(Kind::$kind => <wire::$kind>::facts()),+ }
+            pub(crate) fn facts(self) -> KindInfo {
+                match self { $(ObjectKind::$kind => <wire::$kind>::info()),+ }
             }
 
             /// Returns the RPC that opens a watch stream, or `None` if this kind can't be watched.
             pub(crate) fn watch(self) -> Option<Watch> {
-                match self { $(Kind::$kind => <wire::$kind>::watch()),+ }
+                match self { $(ObjectKind::$kind => <wire::$kind>::watch()),+ }
             }
 
             /// Extracts an object of this kind from a watch event.
             pub(crate) fn received(self, object: Received) -> Option<Object> {
-                match self { $(Kind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
+                match self { $(ObjectKind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
             }
         }
 
         impl Object {
-            pub(crate) fn kind(&self) -> Kind {
-                match self { $(Object::$kind(_) => Kind::$kind),+ }
+            pub(crate) fn kind(&self) -> ObjectKind {
+                match self { $(Object::$kind(_) => ObjectKind::$kind),+ }
             }
         }
 
-        async fn list_by(client: &Client, kind: Kind, request: &ListRequest) -> Result<Vec<Object>, CallError> {
+        async fn list_by(client: &Client, kind: ObjectKind, request: &ListRequest) -> Result<Vec<Object>, CallError> {
             let request = || request.clone();
             match kind {
-                $(Kind::$kind => {
+                $(ObjectKind::$kind => {
                     let all = client.call(|channel| <wire::$kind>::list(channel, request())).await?;
                     Ok(all.into_iter().map(Object::$kind).collect())
                 }),+
@@ -255,10 +255,10 @@ macro_rules! kinds {
         }
 
         /// Fetches the object with this kind and name.
-        pub(crate) async fn get(client: &Client, kind: Kind, name: &str) -> Result<Object, CallError> {
+        pub(crate) async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Object, CallError> {
             let request = || GetRequest { name: name.to_owned() };
             match kind {
-                $(Kind::$kind => {
+                $(ObjectKind::$kind => {
                     client.call(|channel| <wire::$kind>::get(channel, request())).await.map(Object::$kind)
                 }),+
             }
@@ -293,7 +293,11 @@ macro_rules! kinds {
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
 
 /// Lists the objects of a kind that match a label selector.
-pub(crate) async fn list(client: &Client, kind: Kind, selector: &str) -> Result<Vec<Object>, CallError> {
+pub(crate) async fn list(
+    client: &Client,
+    kind: ObjectKind,
+    selector: &str,
+) -> Result<Vec<Object>, CallError> {
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: false }).await
 }
 
@@ -301,7 +305,7 @@ pub(crate) async fn list(client: &Client, kind: Kind, selector: &str) -> Result<
 /// leader.
 pub(crate) async fn last_known(
     client: &Client,
-    kind: Kind,
+    kind: ObjectKind,
     selector: &str,
 ) -> Result<Vec<Object>, CallError> {
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
@@ -317,9 +321,9 @@ struct Document<T> {
     body: T,
 }
 
-impl Kind {
+impl ObjectKind {
     /// The kind's name in the singular, as in `task/redis-0`.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn singular(self) -> &'static str {
         self.facts().names[0]
     }
 

@@ -4,6 +4,7 @@
 //! disabled by `NO_COLOR`.
 
 pub(crate) mod describe;
+pub(crate) mod enum_name;
 pub(crate) mod escape;
 mod format;
 mod jsonpath;
@@ -13,11 +14,10 @@ pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text;
-pub(crate) mod word;
 
 pub(crate) use format::{Encoding, Format};
 
-use crate::error::Usage;
+use crate::error::UsageError;
 use dray_proto::v1::Stream;
 use serde::Serialize;
 use std::fmt::Display;
@@ -25,7 +25,7 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 /// Writes to the stdout and stderr of `clusterctl`, with colors if they are terminals.
-pub(crate) struct Out {
+pub(crate) struct Printer {
     out: Box<dyn Write + Send>,
     err: Box<dyn Write + Send>,
     out_color: bool,
@@ -38,7 +38,7 @@ pub(crate) struct Out {
 
 /// A terminal text color or weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tint {
+pub(crate) enum TextStyle {
     Red,
     Green,
     Yellow,
@@ -46,27 +46,27 @@ pub(crate) enum Tint {
     Bold,
 }
 
-impl Tint {
+impl TextStyle {
     /// Wraps text in ANSI escape codes.
     pub(crate) fn paint(self, text: &str) -> String {
         let code = match self {
-            Tint::Bold => 1,
-            Tint::Red => 31,
-            Tint::Green => 32,
-            Tint::Yellow => 33,
-            Tint::Cyan => 36,
+            TextStyle::Bold => 1,
+            TextStyle::Red => 31,
+            TextStyle::Green => 32,
+            TextStyle::Yellow => 33,
+            TextStyle::Cyan => 36,
         };
         format!("\x1b[{code}m{text}\x1b[0m")
     }
 }
 
-impl Out {
+impl Printer {
     /// Creates a printer for the process's stdout and stderr.
-    pub(crate) fn standard() -> Out {
+    pub(crate) fn standard() -> Printer {
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|value| value == "dumb");
         let err_terminal = io::stderr().is_terminal();
-        Out {
+        Printer {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
             out_color: !plain && io::stdout().is_terminal(),
@@ -112,13 +112,13 @@ impl Out {
     }
 
     /// Applies a style to text for stdout, if colors are enabled there.
-    pub(crate) fn tinted(&self, tint: Tint, text: &str) -> String {
+    pub(crate) fn styled(&self, tint: TextStyle, text: &str) -> String {
         if self.out_color { tint.paint(text) } else { text.to_owned() }
     }
 
     /// Returns a check mark or a cross, colored for stderr.
-    pub(crate) fn mark(&self, went_well: bool) -> String {
-        let (tint, mark) = if went_well { (Tint::Green, "✓") } else { (Tint::Red, "✗") };
+    pub(crate) fn mark(&self, succeeded: bool) -> String {
+        let (tint, mark) = if succeeded { (TextStyle::Green, "✓") } else { (TextStyle::Red, "✗") };
         if self.err_color { tint.paint(mark) } else { mark.to_owned() }
     }
 
@@ -129,7 +129,7 @@ impl Out {
 
     /// Prints a warning to stderr.
     pub(crate) fn warning(&mut self, text: impl Display) {
-        let label = if self.err_color { Tint::Yellow.paint("warning:") } else { "warning:".into() };
+        let label = if self.err_color { TextStyle::Yellow.paint("warning:") } else { "warning:".into() };
         self.labelled(&label, &text.to_string());
     }
 
@@ -172,15 +172,15 @@ impl Out {
         if is_broken_pipe(error) {
             return ExitCode::SUCCESS;
         }
-        let label = if self.err_color { Tint::Red.paint("error:") } else { "error:".into() };
+        let label = if self.err_color { TextStyle::Red.paint("error:") } else { "error:".into() };
         self.labelled(&label, &chain(error));
-        ExitCode::from(if error.is::<Usage>() { 2 } else { 1 })
+        ExitCode::from(if error.is::<UsageError>() { 2 } else { 1 })
     }
 }
 
 /// Options for printing objects.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Style {
+pub(crate) struct PrintOptions {
     pub(crate) format: Format,
     /// Whether to print table headers.
     pub(crate) headers: bool,

@@ -6,23 +6,28 @@ pub(crate) mod status;
 mod tests;
 pub(crate) mod view;
 
-use crate::object::{Kind, Object};
+use crate::object::{Object, ObjectKind};
 use crate::output::describe::section;
+use crate::output::enum_name::title;
 use crate::output::table::plain;
-use crate::output::word::title;
-use crate::output::{Format, Out, Style};
+use crate::output::{Format, PrintOptions, Printer};
 
-impl Out {
+impl Printer {
     /// Prints objects in the given format. If `single` is set, JSON and YAML print a lone object without the
     /// list wrapper.
-    pub(crate) fn objects(&mut self, objects: &[Object], style: Style, single: bool) -> anyhow::Result<()> {
+    pub(crate) fn objects(
+        &mut self,
+        objects: &[Object],
+        style: PrintOptions,
+        single: bool,
+    ) -> anyhow::Result<()> {
         match (style.format, objects) {
             (Format::Table | Format::Wide, _) => self.bytes(table(objects, style).as_bytes())?,
             (Format::Data(encoding), [object]) if single => self.data(encoding, object)?,
             (Format::Data(encoding), _) => self.data(encoding, &view::ListView::of(objects))?,
             (Format::Name, _) => {
                 for object in objects {
-                    self.line(format_args!("{}/{}", object.kind().word(), object.name()))?;
+                    self.line(format_args!("{}/{}", object.kind().singular(), object.name()))?;
                 }
             }
         }
@@ -31,7 +36,7 @@ impl Out {
 }
 
 /// Renders a table of objects of one kind, or an empty string if there are none.
-pub(crate) fn table(objects: &[Object], style: Style) -> String {
+pub(crate) fn table(objects: &[Object], style: PrintOptions) -> String {
     let Some(first) = objects.first() else { return String::new() };
     let wide = style.format == Format::Wide;
     let mut heading = heading(first.kind(), wide);
@@ -45,7 +50,7 @@ pub(crate) fn table(objects: &[Object], style: Style) -> String {
 }
 
 /// Returns the column headers for an object kind.
-pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
+pub(crate) fn heading(kind: ObjectKind, wide: bool) -> Vec<&'static str> {
     let facts = kind.facts();
     let more = if wide { facts.wide_columns } else { &[] };
     [facts.columns, more].concat()
@@ -64,12 +69,12 @@ pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
 /// Describes an object, followed by a table of its related objects for each kind.
 pub(crate) fn describe(
     object: &Object,
-    parts: &[(Kind, Vec<Object>)],
+    parts: &[(ObjectKind, Vec<Object>)],
     now_ms: u64,
 ) -> anyhow::Result<String> {
     let mut text = object.describe(now_ms)?;
     for (kind, objects) in parts.iter().filter(|(_, objects)| !objects.is_empty()) {
-        let style = Style { format: Format::Table, headers: true, now_ms };
+        let style = PrintOptions { format: Format::Table, headers: true, now_ms };
         text.push_str(&section(&title(kind.plural()), &table(objects, style)));
     }
     Ok(text)

@@ -4,22 +4,22 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use std::io::{self, Read};
 
 /// A guard that keeps the terminal in raw mode, and restores the previous mode on drop.
-pub(crate) struct Raw {
+pub(crate) struct RawMode {
     before: Termios,
 }
 
-impl Raw {
+impl RawMode {
     /// Puts the terminal on stdin into raw mode.
-    pub(crate) fn enter() -> io::Result<Raw> {
+    pub(crate) fn enter() -> io::Result<RawMode> {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
         raw.make_raw();
         tcsetattr(io::stdin(), OptionalActions::Flush, &raw)?;
-        Ok(Raw { before })
+        Ok(RawMode { before })
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         // Ignore errors: the terminal may already be closed.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
@@ -32,7 +32,7 @@ pub(crate) fn read_hidden() -> io::Result<String> {
     const CTRL_C: u8 = 3;
     const CTRL_D: u8 = 4;
     const ERASE: [u8; 2] = [8, 127];
-    let _raw = Raw::enter()?;
+    let _raw = RawMode::enter()?;
     let mut line = Vec::new();
     for key in io::stdin().lock().bytes() {
         match key? {

@@ -1,20 +1,20 @@
 //! Waits until all tasks of a workload are ready at the revision that a command created.
 
-mod steady;
+mod min_ready;
 
 use crate::client::Client;
-use crate::object::{Kind, Object, is_job, is_ready, task_status};
-use crate::output::Out;
-use crate::output::progress::Waiting;
+use crate::object::{Object, ObjectKind, is_job, is_ready, task_status};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
 use crate::output::text::rfc3339;
-use crate::watch::{Change, Watch};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_linux::clock::unix_ms;
 use dray_model::update::UpdatePolicy;
-use dray_proto::v1::{Revision, RevisionOrigin, Run, Task, TaskPhase, Workload, WorkloadKind};
+use dray_proto::v1::{JobRun, Revision, RevisionOrigin, Task, TaskPhase, Workload, WorkloadKind};
+use min_ready::MinReadyTracker;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use steady::Steady;
 
 /// The flags of every command that waits for its result.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -37,29 +37,29 @@ impl WaitFlags {
 
 /// Number of restarts after which a new task counts as crash-looping. Some are tolerated, because the task
 /// may depend on another one that is still starting.
-const RESTARTS_MAX: u32 = 4;
+const CRASH_LOOP_RESTARTS: u32 = 4;
 /// How long a task of a new workload may keep failing to start. The cause may be transient.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time between checks of the time-based conditions.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for which watch events are batched before they are evaluated.
 const BATCH_MIN: Duration = Duration::from_millis(10);
 const BATCH_PER_TASK: Duration = Duration::from_micros(50);
 
 /// The state that a workload must reach for the wait to finish.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
+pub(crate) struct WaitGoal {
     workload: String,
     /// The revision to wait for, or zero for any revision.
     revision: u64,
     replicas: u32,
     /// Whether the tasks must also stay ready for a short period.
-    stays: bool,
+    must_stay_ready: bool,
 }
 
 /// The observed state of the watched workloads and their tasks.
 #[derive(Debug, Default)]
-struct Seen {
+struct ObservedState {
     tasks: BTreeMap<String, Task>,
     workloads: BTreeMap<String, Workload>,
     /// Whether the task watch and the workload watch have each delivered their initial state.
@@ -68,22 +68,22 @@ struct Seen {
     failing: BTreeMap<String, Instant>,
 }
 
-impl Seen {
-    /// Waits up to [`LOOK_PAUSE`] for a watch event, and applies it together with those that closely follow.
+impl ObservedState {
+    /// Waits up to [`POLL_INTERVAL`] for a watch event, and applies it together with those that closely follow.
     /// Evaluation cost grows with the number of tasks, so the batch window does too.
-    async fn take_in_batch(
+    async fn receive_batch(
         &mut self,
         tasks: &mut Watch<'_>,
         workloads: &mut Watch<'_>,
     ) -> anyhow::Result<()> {
         let count = u32::try_from(self.tasks.len()).unwrap_or(u32::MAX);
-        let batch = (BATCH_MIN + BATCH_PER_TASK * count).min(LOOK_PAUSE);
-        let mut end = Instant::now() + LOOK_PAUSE;
+        let batch = (BATCH_MIN + BATCH_PER_TASK * count).min(POLL_INTERVAL);
+        let mut end = Instant::now() + POLL_INTERVAL;
         while Instant::now() < end {
             tokio::select! {
                 // Cancel-safe: each watch keeps what it has already received.
-                change = tasks.next() => self.take_in_task(change?),
-                change = workloads.next() => self.take_in_workload(change?),
+                change = tasks.next() => self.apply_task_change(change?),
+                change = workloads.next() => self.apply_workload_change(change?),
                 () = tokio::time::sleep_until(end.into()) => {}
             }
             end = end.min(Instant::now() + batch);
@@ -94,9 +94,9 @@ impl Seen {
         Ok(())
     }
 
-    fn take_in_task(&mut self, change: Change) {
+    fn apply_task_change(&mut self, change: WatchEvent) {
         match change {
-            Change::Now(Object::Task(task)) => {
+            WatchEvent::Updated(Object::Task(task)) => {
                 let is_same_attempt = self.tasks.get(&task.id).is_some_and(|old| old.epoch == task.epoch);
                 if !is_same_attempt || !matches!(task.phase(), TaskPhase::Failed | TaskPhase::Preparing) {
                     self.failing.remove(&task.id);
@@ -106,67 +106,67 @@ impl Seen {
                 }
                 self.tasks.insert(task.id.clone(), task);
             }
-            Change::Removed(object) => drop(self.tasks.remove(&object.name())),
-            Change::Synced => self.synced.0 = true,
-            Change::Restarted => (self.tasks, self.synced.0) = (BTreeMap::new(), false),
-            Change::Now(_) => {}
+            WatchEvent::Removed(object) => drop(self.tasks.remove(&object.name())),
+            WatchEvent::Synced => self.synced.0 = true,
+            WatchEvent::Restarted => (self.tasks, self.synced.0) = (BTreeMap::new(), false),
+            WatchEvent::Updated(_) => {}
         }
     }
 
-    fn take_in_workload(&mut self, change: Change) {
+    fn apply_workload_change(&mut self, change: WatchEvent) {
         match change {
-            Change::Now(Object::Workload(workload)) => {
+            WatchEvent::Updated(Object::Workload(workload)) => {
                 drop(self.workloads.insert(workload.name.clone(), workload));
             }
-            Change::Synced => self.synced.1 = true,
-            Change::Restarted => (self.workloads, self.synced.1) = (BTreeMap::new(), false),
+            WatchEvent::Synced => self.synced.1 = true,
+            WatchEvent::Restarted => (self.workloads, self.synced.1) = (BTreeMap::new(), false),
             // Keep a removed workload: its last observed state shows that it is being deleted.
-            Change::Now(_) | Change::Removed(_) => {}
+            WatchEvent::Updated(_) | WatchEvent::Removed(_) => {}
         }
     }
 }
 
-impl Wanted {
+impl WaitGoal {
     /// Waits for all replicas at the workload's latest revision to become ready and briefly stay ready.
-    pub(crate) fn of(workload: &Workload) -> Wanted {
-        Wanted {
+    pub(crate) fn for_workload(workload: &Workload) -> WaitGoal {
+        WaitGoal {
             workload: workload.name.clone(),
             revision: workload.revision,
             replicas: workload.spec.as_ref().map_or(0, |spec| spec.replicas),
-            stays: true,
+            must_stay_ready: true,
         }
     }
 
     /// Waits for all replicas at the latest revision to become ready, without requiring them to stay ready.
-    pub(crate) fn just_ready(workload: &Workload) -> Wanted {
-        Wanted { stays: false, ..Wanted::of(workload) }
+    pub(crate) fn ready_once(workload: &Workload) -> WaitGoal {
+        WaitGoal { must_stay_ready: false, ..WaitGoal::for_workload(workload) }
     }
 
     /// Waits for the desired number of ready replicas at any revision.
-    pub(crate) fn number_of(workload: &Workload) -> Wanted {
-        Wanted { revision: 0, ..Wanted::just_ready(workload) }
+    pub(crate) fn replica_count(workload: &Workload) -> WaitGoal {
+        WaitGoal { revision: 0, ..WaitGoal::ready_once(workload) }
     }
 
-    /// Like [`Wanted::of`], but for the latest revision that isn't an automatic rollback, so that a failed
+    /// Like [`WaitGoal::for_workload`], but for the latest revision that isn't an automatic rollback, so that a failed
     /// rollout is reported.
-    pub(crate) fn last_asked_for(workload: &Workload) -> Wanted {
+    pub(crate) fn last_applied(workload: &Workload) -> WaitGoal {
         let asked = workload.revisions.iter().rev().find(|known| known.origin() != RevisionOrigin::Rollback);
         let revision = asked.map_or(workload.revision, |known| known.number);
-        Wanted { revision, ..Wanted::of(workload) }
+        WaitGoal { revision, ..WaitGoal::for_workload(workload) }
     }
 
-    fn is_met(&self, seen: &Seen) -> bool {
+    fn is_met(&self, seen: &ObservedState) -> bool {
         if let Some(workload) = seen.workloads.get(&self.workload).filter(|workload| is_job(workload)) {
             // A scheduled job with no run for this revision has nothing to wait for.
             return self.run(workload).is_none_or(|run| run.ended_ms > 0);
         }
         let tasks = seen.tasks.values().filter(|task| task.workload == self.workload).count();
-        let wanted = self.wanted(seen) as usize;
+        let wanted = self.desired_tasks(seen) as usize;
         let complete = self.ready(&seen.tasks) == wanted && tasks == wanted;
-        complete && !self.is_updated(seen)
+        complete && !self.is_rolling_out(seen)
     }
 
-    fn has_started(&self, seen: &Seen) -> bool {
+    fn has_started(&self, seen: &ObservedState) -> bool {
         let mine = seen
             .tasks
             .values()
@@ -174,17 +174,17 @@ impl Wanted {
         let started = mine.filter(|task| {
             matches!(task.phase(), TaskPhase::Running | TaskPhase::Backoff | TaskPhase::Exited)
         });
-        started.count() >= self.wanted(seen) as usize
+        started.count() >= self.desired_tasks(seen) as usize
     }
 
     /// Returns the job run for this revision, if any. A scheduled job starts its runs on its own, so there
     /// may be none.
-    fn run<'a>(&self, workload: &'a Workload) -> Option<&'a Run> {
+    fn run<'a>(&self, workload: &'a Workload) -> Option<&'a JobRun> {
         workload.runs.iter().find(|run| run.number == self.revision)
     }
 
     /// Returns the desired number of tasks. For a daemon workload, the scheduler determines the number.
-    fn wanted(&self, seen: &Seen) -> u32 {
+    fn desired_tasks(&self, seen: &ObservedState) -> u32 {
         let workload = seen.workloads.get(&self.workload);
         let daemon =
             workload.filter(|found| found.spec.as_ref().is_some_and(|s| s.kind() == WorkloadKind::Daemon));
@@ -193,7 +193,7 @@ impl Wanted {
 
     /// Whether the rollout of this revision is in progress, or the responding scheduler hasn't seen the
     /// revision yet.
-    fn is_updated(&self, seen: &Seen) -> bool {
+    fn is_rolling_out(&self, seen: &ObservedState) -> bool {
         let workload = seen.workloads.get(&self.workload).filter(|_| self.revision > 0);
         workload.is_some_and(|workload| workload.rollout.is_some() || workload.revision < self.revision)
     }
@@ -204,19 +204,21 @@ impl Wanted {
     }
 
     /// Returns the reason if the goal can no longer be reached.
-    fn is_lost(&self, seen: &Seen) -> Option<String> {
+    fn unreachable_reason(&self, seen: &ObservedState) -> Option<String> {
         let workload = seen.workloads.get(&self.workload);
         if let Some(job) = workload.filter(|workload| is_job(workload) && !workload.deleting) {
             let failed = self.run(job).filter(|run| !run.failure.is_empty())?;
-            let Run { number, failed_task, failure, last_words, .. } = failed;
-            let why = format!("task/{failed_task}: {failure}{}", quoted(last_words));
+            let JobRun { number, failed_task, failure, last_logs, .. } = failed;
+            let why = format!("task/{failed_task}: {failure}{}", quote_log_lines(last_logs));
             return Some(format!("workload/{}: run {number} failed\n{why}", self.workload));
         }
-        workload.and_then(|workload| self.is_given_up(workload)).or_else(|| self.has_ended(&seen.tasks))
+        workload
+            .and_then(|workload| self.rollout_failure(workload))
+            .or_else(|| self.stopped_task_reason(&seen.tasks))
     }
 
     /// Returns the reason if the workload will never roll all its tasks to this revision.
-    fn is_given_up(&self, workload: &Workload) -> Option<String> {
+    fn rollout_failure(&self, workload: &Workload) -> Option<String> {
         let (name, revision) = (&self.workload, self.revision);
         if workload.deleting {
             return Some(format!("workload/{name} is being deleted"));
@@ -235,17 +237,19 @@ impl Wanted {
             };
             return Some(format!(
                 "workload/{name}: revision {revision} failed; {next}\n{}",
-                why_failed(failed)
+                format_failure(failed)
             ));
         }
         (workload.revision > revision).then(|| {
             let newer = workload.revision;
-            format!("workload/{name}: revision {revision} was superseded by revision {newer} during its rollout")
+            format!(
+                "workload/{name}: revision {revision} was superseded by revision {newer} during its rollout"
+            )
         })
     }
 
     /// Returns the reason if a task has stopped and won't be restarted automatically.
-    fn has_ended(&self, tasks: &BTreeMap<String, Task>) -> Option<String> {
+    fn stopped_task_reason(&self, tasks: &BTreeMap<String, Task>) -> Option<String> {
         let mine = |task: &&Task| task.workload == self.workload && task.slot < self.replicas;
         tasks.values().filter(mine).find_map(|task| {
             let id = &task.id;
@@ -264,19 +268,19 @@ impl Wanted {
 
     /// Returns the reason if a new workload is crash-looping, can't start, or has missed its progress
     /// deadline. Rolling updates are judged by the scheduler instead.
-    fn is_broken(&self, seen: &Seen, waited: Duration) -> Option<String> {
+    fn startup_failure(&self, seen: &ObservedState, waited: Duration) -> Option<String> {
         let workload = seen.workloads.get(&self.workload)?;
         if is_job(workload) || workload.rollout.is_some() || self.is_met(seen) {
             return None;
         }
-        let ends = |task: &&Task| {
+        let is_crash_looping = |task: &&Task| {
             task.workload == self.workload
                 // A task of an earlier revision will be replaced.
                 && task.revision >= self.revision
                 && (task.phase() == TaskPhase::Backoff || has_crashed_sidecar(task))
-                && task.restarts >= RESTARTS_MAX
+                && task.restarts >= CRASH_LOOP_RESTARTS
         };
-        if let Some(Task { id, message, .. }) = seen.tasks.values().find(ends) {
+        if let Some(Task { id, message, .. }) = seen.tasks.values().find(is_crash_looping) {
             return Some(format!(
                 "task/{id} keeps exiting after it starts: {message}; see `clusterctl logs {id}`"
             ));
@@ -297,15 +301,12 @@ impl Wanted {
         };
         (waited >= deadline).then(|| {
             let within = humantime::format_duration(deadline);
-            format!(
-                "{}; not ready within {within} (`update.progressDeadline`)",
-                self.progress(seen)
-            )
+            format!("{}; not ready within {within} (`update.progressDeadline`)", self.progress(seen))
         })
     }
 
     /// Formats a progress message: how many tasks are ready, and why one of the others isn't.
-    fn progress(&self, seen: &Seen) -> String {
+    fn progress(&self, seen: &ObservedState) -> String {
         // Don't report a job's succeeded task as the one being waited for.
         let is_done = |task: &Task| {
             task.phase() == TaskPhase::Exited && task.last_exit.as_ref().is_some_and(|exit| exit.code == 0)
@@ -314,7 +315,7 @@ impl Wanted {
             task.workload == self.workload && !is_ready(task) && !task.message.is_empty() && !is_done(task)
         });
         let why = waiting.map(|task| format!("; {} is {}: {}", task.id, task_status(task), task.message));
-        let (name, ready, wanted) = (&self.workload, self.ready(&seen.tasks), self.wanted(seen));
+        let (name, ready, wanted) = (&self.workload, self.ready(&seen.tasks), self.desired_tasks(seen));
         if let Some(job) = seen.workloads.get(name).filter(|workload| is_job(workload)) {
             let why = why.unwrap_or_default();
             return match self.run(job) {
@@ -330,19 +331,19 @@ impl Wanted {
             Some(_) | None => "",
         };
         // During a rollout, tasks of the previous revision may be ready too, so count "updated" tasks.
-        let ready_as = if self.is_updated(seen) { "updated" } else { "ready" };
+        let ready_as = if self.is_rolling_out(seen) { "updated" } else { "ready" };
         format!("workload/{name}: {ready} of {wanted} {ready_as}{update}{}", why.unwrap_or_default())
     }
 }
 
 /// Formats a revision's failed task, the failure reason and the task's last log lines.
-pub(crate) fn why_failed(revision: &Revision) -> String {
-    format!("task/{}: {}{}", revision.failed_task, revision.failure, quoted(&revision.last_words))
+pub(crate) fn format_failure(revision: &Revision) -> String {
+    format!("task/{}: {}{}", revision.failed_task, revision.failure, quote_log_lines(&revision.last_logs))
 }
 
 /// Formats a task's last log lines for printing below its status.
-fn quoted(said: &str) -> String {
-    said.lines().map(|line| format!("\n  | {line}")).collect()
+fn quote_log_lines(log: &str) -> String {
+    log.lines().map(|line| format!("\n  | {line}")).collect()
 }
 
 /// Waits until all tasks of the workloads are ready at the expected revision, limited by `--timeout`.
@@ -350,15 +351,25 @@ fn quoted(said: &str) -> String {
 /// # Errors
 /// Fails early if the goal can't be reached: a task has exited, or the revision has failed or been
 /// superseded.
-pub(crate) async fn until_ready(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::Result<()> {
-    within(client, "waiting for the tasks to become ready", out, async |out| watch(client, wanted, |_, _| false, out).await)
-        .await
+pub(crate) async fn wait_until_ready(
+    client: &Client,
+    wanted: Vec<WaitGoal>,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    with_timeout(client, "waiting for the tasks to become ready", out, async |out| {
+        watch(client, wanted, |_, _| false, out).await
+    })
+    .await
 }
 
 /// Waits until all tasks of a workload have started, even if they aren't ready or have since exited.
-pub(crate) async fn until_started(client: &Client, wanted: Wanted, out: &mut Out) -> anyhow::Result<()> {
-    within(client, "waiting for the tasks to start", out, async |out| {
-        watch(client, vec![wanted], Wanted::has_started, out).await
+pub(crate) async fn wait_until_started(
+    client: &Client,
+    wanted: WaitGoal,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    with_timeout(client, "waiting for the tasks to start", out, async |out| {
+        watch(client, vec![wanted], WaitGoal::has_started, out).await
     })
     .await
 }
@@ -366,41 +377,45 @@ pub(crate) async fn until_started(client: &Client, wanted: Wanted, out: &mut Out
 /// Waits until the workloads are ready, or until `is_enough` holds for all of them.
 async fn watch(
     client: &Client,
-    wanted: Vec<Wanted>,
-    is_enough: fn(&Wanted, &Seen) -> bool,
-    out: &mut Out,
+    wanted: Vec<WaitGoal>,
+    is_enough: fn(&WaitGoal, &ObservedState) -> bool,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let names: Vec<String> = wanted.iter().map(|wanted| wanted.workload.clone()).collect();
-    let mut tasks = Watch::of_workloads(client, Kind::Task, names.clone()).await?;
-    let mut workloads = Watch::of_workloads(client, Kind::Workload, names).await?;
-    let mut seen = Seen::default();
-    let mut waiting = Waiting::new(out);
-    let began = Instant::now();
-    let mut steady: Vec<Steady> = wanted.iter().map(|_| Steady::default()).collect();
+    let mut tasks = Watch::of_workloads(client, ObjectKind::Task, names.clone()).await?;
+    let mut workloads = Watch::of_workloads(client, ObjectKind::Workload, names).await?;
+    let mut seen = ObservedState::default();
+    let mut waiting = Spinner::new(out);
+    let started = Instant::now();
+    let mut steady: Vec<MinReadyTracker> = wanted.iter().map(|_| MinReadyTracker::default()).collect();
     loop {
-        seen.take_in_batch(&mut tasks, &mut workloads).await?;
+        seen.receive_batch(&mut tasks, &mut workloads).await?;
         if seen.synced != (true, true) {
             continue;
         }
         if wanted.iter().all(|wanted| is_enough(wanted, &seen)) {
             return Ok(());
         }
-        let waited = began.elapsed();
-        let why = |wanted: &Wanted| wanted.is_lost(&seen).or_else(|| wanted.is_broken(&seen, waited));
+        let waited = started.elapsed();
+        let why = |wanted: &WaitGoal| {
+            wanted.unreachable_reason(&seen).or_else(|| wanted.startup_failure(&seen, waited))
+        };
         if let Some(why) = wanted.iter().find_map(why) {
             anyhow::bail!(why);
         }
         let mut open = None;
         for (wanted, steady) in wanted.iter().zip(&mut steady) {
-            if !steady.look(wanted, &seen, waited, unix_ms()) {
+            if !steady.observe(wanted, &seen, waited, unix_ms()) {
                 open.get_or_insert(wanted);
             }
         }
         match open {
             None => break,
-            Some(open) if open.is_met(&seen) => waiting
-                .say(out, format!("workload/{}: started; checking that it stays ready", open.workload)),
-            Some(open) => waiting.say(out, open.progress(&seen)),
+            Some(open) if open.is_met(&seen) => waiting.set_message(
+                out,
+                format!("workload/{}: started; checking that it stays ready", open.workload),
+            ),
+            Some(open) => waiting.set_message(out, open.progress(&seen)),
         }
     }
     drop(waiting);
@@ -411,23 +426,23 @@ async fn watch(
 }
 
 /// Waits until a task that is being restored from a checkpoint is running.
-pub(crate) async fn until_restored(client: &Client, id: &str, out: &mut Out) -> anyhow::Result<()> {
-    let mut watch = Watch::open(client, Kind::Task, "").await?;
-    let mut waiting = Waiting::new(out);
+pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Printer) -> anyhow::Result<()> {
+    let mut watch = Watch::open(client, ObjectKind::Task, "").await?;
+    let mut waiting = Spinner::new(out);
     let (mut seen, gone) = (false, || anyhow::anyhow!("task/{id} was deleted"));
     let node = loop {
         match watch.next().await? {
-            Change::Now(Object::Task(task)) if task.id == id => {
+            WatchEvent::Updated(Object::Task(task)) if task.id == id => {
                 seen = true;
-                match restoring(&task) {
-                    Some(text) => waiting.say(out, text),
+                match restore_progress(&task) {
+                    Some(text) => waiting.set_message(out, text),
                     None => break task.node,
                 }
             }
-            Change::Removed(object) if object.name() == id => return Err(gone()),
-            Change::Synced if !seen => return Err(gone()),
-            Change::Restarted => seen = false,
-            Change::Now(_) | Change::Removed(_) | Change::Synced => {}
+            WatchEvent::Removed(object) if object.name() == id => return Err(gone()),
+            WatchEvent::Synced if !seen => return Err(gone()),
+            WatchEvent::Restarted => seen = false,
+            WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced => {}
         }
     };
     drop(waiting);
@@ -436,7 +451,7 @@ pub(crate) async fn until_restored(client: &Client, id: &str, out: &mut Out) -> 
 }
 
 /// Returns a progress message for a task that is being restored, or `None` once it is running.
-fn restoring(task: &Task) -> Option<String> {
+fn restore_progress(task: &Task) -> Option<String> {
     // The `restore` field holds the checkpoint name until the restored task has run.
     if task.phase() == TaskPhase::Running && task.restore.is_empty() {
         return None;
@@ -453,11 +468,11 @@ fn has_crashed_sidecar(task: &Task) -> bool {
 
 /// Runs `wait`, limited by `--timeout`. The timeout error includes `what` (such as "waiting for the tasks")
 /// and the last progress message.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     client: &Client,
     what: &str,
-    out: &mut Out,
-    wait: impl AsyncFnOnce(&mut Out) -> anyhow::Result<T>,
+    out: &mut Printer,
+    wait: impl AsyncFnOnce(&mut Printer) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let Some(limit) = client.wait_limit() else { return wait(out).await };
     if let Ok(ended) = tokio::time::timeout(limit, wait(out)).await {
@@ -500,8 +515,8 @@ mod tests {
     }
 
     #[test]
-    fn all_tasks_of_the_revision_must_run_and_no_others_be_left() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 2, stays: true };
+    fn goal_requires_exactly_the_new_tasks() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 2, replicas: 2, must_stay_ready: true };
         let old = || task("redis-0", 1, TaskPhase::Running);
         let new = |id| task(id, 2, TaskPhase::Running);
         for (tasks, met) in [
@@ -512,7 +527,7 @@ mod tests {
             (vec![new("redis-0"), new("redis-1"), task("redis-2", 1, TaskPhase::Stopping)], false),
             (vec![new("redis-0"), new("redis-1")], true),
         ] {
-            let seen = Seen { tasks: tasks.into_iter().collect(), ..Seen::default() };
+            let seen = ObservedState { tasks: tasks.into_iter().collect(), ..ObservedState::default() };
             assert_eq!(wanted.is_met(&seen), met, "{}", wanted.progress(&seen));
         }
     }
@@ -523,15 +538,15 @@ mod tests {
             number: 2,
             failed_task: if failure.is_empty() { String::new() } else { "redis-1".into() },
             failure: failure.into(),
-            last_words: if failure.is_empty() { String::new() } else { "no config\nbye".into() },
+            last_logs: if failure.is_empty() { String::new() } else { "no config\nbye".into() },
             ..Default::default()
         };
         Workload { name: "redis".into(), revision, revisions: vec![failed], ..Default::default() }
     }
 
     #[test]
-    fn a_revision_that_has_failed_or_was_replaced_is_not_waited_for() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 2, stays: true };
+    fn fails_on_failed_or_superseded_revision() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 2, replicas: 2, must_stay_ready: true };
         for (workload, why) in [
             (workload(2, ""), None),
             (
@@ -546,20 +561,23 @@ mod tests {
                 ),
             ),
         ] {
-            let seen = Seen { workloads: BTreeMap::from([("redis".into(), workload)]), ..Seen::default() };
-            assert_eq!(wanted.is_lost(&seen).as_deref(), why);
+            let seen = ObservedState {
+                workloads: BTreeMap::from([("redis".into(), workload)]),
+                ..ObservedState::default()
+            };
+            assert_eq!(wanted.unreachable_reason(&seen).as_deref(), why);
         }
     }
 
     #[test]
-    fn an_update_is_through_when_the_scheduler_says_so() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 1, stays: true };
+    fn waits_for_scheduler_to_finish_rollout() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 2, replicas: 1, must_stay_ready: true };
         let rollout = Some(dray_proto::v1::Rollout::default());
         let updating = Workload { rollout, ..workload(2, "") };
-        let mut seen = Seen {
+        let mut seen = ObservedState {
             tasks: BTreeMap::from([task("redis-0", 2, TaskPhase::Running)]),
             workloads: BTreeMap::from([("redis".into(), updating)]),
-            ..Seen::default()
+            ..ObservedState::default()
         };
         assert!(!wanted.is_met(&seen));
         seen.workloads = BTreeMap::from([("redis".into(), workload(2, ""))]);
@@ -567,8 +585,8 @@ mod tests {
     }
 
     #[test]
-    fn what_will_never_run_is_not_waited_for() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 1, stays: true };
+    fn fails_on_exited_or_suspended_task() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 2, replicas: 1, must_stay_ready: true };
         let ended = |slot: u32, revision| Task {
             slot,
             last_exit: Some(Exit { code: 3, ..Default::default() }),
@@ -587,40 +605,46 @@ mod tests {
                 ),
             ),
         ] {
-            let seen = Seen { tasks: BTreeMap::from([(task.id.clone(), task)]), ..Seen::default() };
-            assert_eq!(wanted.is_lost(&seen).as_deref(), why, "{seen:?}");
+            let seen = ObservedState {
+                tasks: BTreeMap::from([(task.id.clone(), task)]),
+                ..ObservedState::default()
+            };
+            assert_eq!(wanted.unreachable_reason(&seen).as_deref(), why, "{seen:?}");
         }
     }
 
     #[test]
-    fn a_new_workload_that_does_not_work_is_not_waited_for_in_vain() {
-        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 1, stays: true };
+    fn fails_on_crash_loop_or_progress_deadline() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 1, replicas: 1, must_stay_ready: true };
         let seen = |phase, restarts| {
             let task = Task { restarts, ..task("redis-0", 1, phase).1 };
-            Seen {
+            ObservedState {
                 tasks: BTreeMap::from([("redis-0".into(), task)]),
                 workloads: BTreeMap::from([("redis".into(), workload(1, ""))]),
-                ..Seen::default()
+                ..ObservedState::default()
             }
         };
-        let why = |seen: &Seen, seconds| wanted.is_broken(seen, Duration::from_secs(seconds));
+        let why = |seen: &ObservedState, seconds| wanted.startup_failure(seen, Duration::from_secs(seconds));
         assert_eq!(why(&seen(TaskPhase::Backoff, 1), 30), None);
         assert!(why(&seen(TaskPhase::Backoff, 4), 30).unwrap().contains("keeps exiting after it starts"));
         assert!(why(&seen(TaskPhase::Pending, 0), 600).unwrap().contains("within 10m"));
         assert_eq!(why(&seen(TaskPhase::Running, 0), 600), None);
-        let mended = Wanted { revision: 2, ..wanted.clone() };
-        assert_eq!(mended.is_broken(&seen(TaskPhase::Backoff, 4), Duration::ZERO), None);
+        let fixed = WaitGoal { revision: 2, ..wanted.clone() };
+        assert_eq!(fixed.startup_failure(&seen(TaskPhase::Backoff, 4), Duration::ZERO), None);
     }
 
     #[test]
-    fn a_task_that_keeps_failing_to_start_ends_the_waiting() {
-        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 1, stays: true };
-        let mut seen = Seen { workloads: [("redis".into(), workload(1, ""))].into(), ..Seen::default() };
-        let after = |seen: &mut Seen, phases: &[TaskPhase]| {
+    fn fails_on_repeated_start_failures() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 1, replicas: 1, must_stay_ready: true };
+        let mut seen = ObservedState {
+            workloads: [("redis".into(), workload(1, ""))].into(),
+            ..ObservedState::default()
+        };
+        let after = |seen: &mut ObservedState, phases: &[TaskPhase]| {
             for phase in phases {
-                seen.take_in_task(Change::Now(Object::Task(task("redis-0", 1, *phase).1)));
+                seen.apply_task_change(WatchEvent::Updated(Object::Task(task("redis-0", 1, *phase).1)));
             }
-            wanted.is_broken(seen, Duration::ZERO)
+            wanted.startup_failure(seen, Duration::ZERO)
         };
         assert_eq!(after(&mut seen, &[TaskPhase::Failed]), None);
         seen.failing.values_mut().for_each(|since| *since -= START_TIMEOUT);
@@ -630,22 +654,25 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_restored_once_it_has_run_from_its_checkpoint() {
+    fn restore_completes_when_restored_task_runs() {
         let task = |phase: TaskPhase, restore: &str| {
-            restoring(&Task { restore: restore.into(), ..task("redis-0", 1, phase).1 })
+            restore_progress(&Task { restore: restore.into(), ..task("redis-0", 1, phase).1 })
         };
         assert_eq!(task(TaskPhase::Running, ""), None);
-        assert!(task(TaskPhase::Running, "before").is_some(), "the running instance has not been replaced yet");
+        assert!(
+            task(TaskPhase::Running, "before").is_some(),
+            "the running instance has not been replaced yet"
+        );
         let expected = "task/redis-0 is Pending,restoring(before): insufficient capacity";
         assert_eq!(task(TaskPhase::Pending, "before").as_deref(), Some(expected));
     }
 
     #[test]
-    fn progress_says_why() {
-        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 2, stays: true };
+    fn progress_includes_pending_reason() {
+        let wanted = WaitGoal { workload: "redis".into(), revision: 1, replicas: 2, must_stay_ready: true };
         let tasks =
             BTreeMap::from([task("redis-0", 1, TaskPhase::Running), task("redis-1", 1, TaskPhase::Pending)]);
         let expected = "workload/redis: 1 of 2 ready; redis-1 is Pending: insufficient capacity";
-        assert_eq!(wanted.progress(&Seen { tasks, ..Seen::default() }), expected);
+        assert_eq!(wanted.progress(&ObservedState { tasks, ..ObservedState::default() }), expected);
     }
 }

@@ -1,24 +1,24 @@
 //! Watches objects for changes, reconnecting if the scheduler is lost.
 //!
 //! If the stream breaks, another scheduler resumes it after the last complete log index. If no scheduler
-//! still has the log from that index, all objects are resent, preceded by [`Change::Restarted`].
+//! still has the log from that index, all objects are resent, preceded by [`WatchEvent::Restarted`].
 
-use crate::client::{Client, Patience};
-use crate::error::{CallError, Usage};
-use crate::object::{self, Kind, Object};
+use crate::client::{Client, RetryPolicy};
+use crate::error::{CallError, UsageError};
+use crate::object::{self, Object, ObjectKind};
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{WatchRequest, WatchResponse};
 use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 
 /// Delay before reopening a broken watch stream.
-const PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// An event from a watch stream.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Change {
+pub(crate) enum WatchEvent {
     /// An object was added or modified. Holds its current state.
-    Now(Object),
+    Updated(Object),
     /// An object was removed. Holds its last state.
     Removed(Object),
     /// The initial list of objects is complete.
@@ -30,7 +30,7 @@ pub(crate) enum Change {
 /// A reconnecting watch on one kind of object.
 pub(crate) struct Watch<'a> {
     client: &'a Client,
-    kind: Kind,
+    kind: ObjectKind,
     open: object::Watch,
     selector: String,
     /// Restricts the watch to these workloads or their tasks. If empty, all objects of the kind are watched.
@@ -43,14 +43,18 @@ pub(crate) struct Watch<'a> {
 
 impl<'a> Watch<'a> {
     /// Opens a watch, which first reports all existing objects that match `selector`.
-    pub(crate) async fn open(client: &'a Client, kind: Kind, selector: &str) -> anyhow::Result<Watch<'a>> {
+    pub(crate) async fn open(
+        client: &'a Client,
+        kind: ObjectKind,
+        selector: &str,
+    ) -> anyhow::Result<Watch<'a>> {
         Watch::open_some(client, kind, selector, Vec::new()).await
     }
 
     /// Opens a watch restricted to the given workloads or their tasks.
     pub(crate) async fn of_workloads(
         client: &'a Client,
-        kind: Kind,
+        kind: ObjectKind,
         workloads: Vec<String>,
     ) -> anyhow::Result<Watch<'a>> {
         Watch::open_some(client, kind, "", workloads).await
@@ -58,32 +62,32 @@ impl<'a> Watch<'a> {
 
     async fn open_some(
         client: &'a Client,
-        kind: Kind,
+        kind: ObjectKind,
         selector: &str,
         workloads: Vec<String>,
     ) -> anyhow::Result<Watch<'a>> {
         let Some(open) = kind.watch() else {
-            return Err(Usage(format!("watching {} is not supported", kind.plural())).into());
+            return Err(UsageError(format!("watching {} is not supported", kind.plural())).into());
         };
         let selector = selector.to_owned();
         let mut watch =
             Watch { client, kind, open, selector, workloads, stream: None, after: 0, synced: false };
-        watch.stream = Some(watch.connect(Patience::Short).await?);
+        watch.stream = Some(watch.connect(RetryPolicy::FailFast).await?);
         Ok(watch)
     }
 
     /// Waits for the next change.
-    pub(crate) async fn next(&mut self) -> Result<Change, CallError> {
+    pub(crate) async fn next(&mut self) -> Result<WatchEvent, CallError> {
         loop {
             let Some(stream) = &mut self.stream else {
-                match self.connect(Patience::Long).await {
+                match self.connect(RetryPolicy::UntilTimeout).await {
                     Ok(stream) => self.stream = Some(stream),
-                    Err(CallError::Refused(refusal)) => self.broken(*refusal.0).await?,
+                    Err(CallError::Refused(refusal)) => self.handle_stream_error(*refusal.0).await?,
                     Err(error) => return Err(error),
                 }
                 if !self.synced {
                     self.after = 0;
-                    return Ok(Change::Restarted);
+                    return Ok(WatchEvent::Restarted);
                 }
                 continue;
             };
@@ -94,7 +98,7 @@ impl<'a> Watch<'a> {
                     }
                 }
                 Ok(None) => self.pause().await,
-                Err(status) => self.broken(status).await?,
+                Err(status) => self.handle_stream_error(status).await?,
             }
         }
     }
@@ -107,45 +111,45 @@ impl<'a> Watch<'a> {
     /// Waits until a scheduler accepts the watch or rejects it with a non-retryable error.
     pub(crate) async fn until_served(&self) {
         loop {
-            match self.connect(Patience::Long).await {
-                Err(CallError::NoAnswer { .. }) => {}
-                Err(CallError::Refused(refusal)) if Client::may_try_again(&refusal.0) => {}
+            match self.connect(RetryPolicy::UntilTimeout).await {
+                Err(CallError::Unreachable { .. }) => {}
+                Err(CallError::Refused(refusal)) if Client::is_retryable(&refusal.0) => {}
                 Ok(_) | Err(CallError::Refused(_)) => return,
             }
         }
     }
 
-    fn receive(&mut self, response: WatchResponse) -> Option<Change> {
+    fn receive(&mut self, response: WatchResponse) -> Option<WatchEvent> {
         if self.synced || matches!(response.object, Some(Received::Synced(_))) {
             self.after = self.after.max(response.index);
         }
         let object = match response.object? {
             Received::Synced(_) => {
                 self.synced = true;
-                return Some(Change::Synced);
+                return Some(WatchEvent::Synced);
             }
             object => self.kind.received(object)?,
         };
-        Some(if response.removed { Change::Removed(object) } else { Change::Now(object) })
+        Some(if response.removed { WatchEvent::Removed(object) } else { WatchEvent::Updated(object) })
     }
 
     async fn pause(&mut self) {
         self.stream = None;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 
     /// Handles a stream error: waits before reconnecting, or fails if the error isn't retryable.
-    async fn broken(&mut self, status: Status) -> Result<(), CallError> {
+    async fn handle_stream_error(&mut self, status: Status) -> Result<(), CallError> {
         if status.code() == Code::OutOfRange {
             self.synced = false;
-        } else if !Client::may_try_again(&status) {
+        } else if !Client::is_retryable(&status) {
             return Err(CallError::Refused(status.into()));
         }
         self.pause().await;
         Ok(())
     }
 
-    async fn connect(&self, patience: Patience) -> Result<Streaming<WatchResponse>, CallError> {
+    async fn connect(&self, retry: RetryPolicy) -> Result<Streaming<WatchResponse>, CallError> {
         let after_index = if self.synced { self.after } else { 0 };
         let request = || WatchRequest {
             label_selector: self.selector.clone(),
@@ -153,6 +157,6 @@ impl<'a> Watch<'a> {
             workloads: self.workloads.clone(),
         };
         let open = |channel| (self.open)(channel, request());
-        self.client.call_with(patience, Some(crate::client::ATTEMPT), open).await
+        self.client.call_with(retry, Some(crate::client::ATTEMPT_TIMEOUT), open).await
     }
 }

@@ -8,7 +8,7 @@ mod waiting;
 
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
-use fake::{Schedulers, Script, Seen};
+use fake::{Recorder, Schedulers, Script};
 use rustix::termios::{self, tcgetattr, tcsetwinsize};
 use std::io::{BufRead, Read, Write};
 use std::process::Stdio;
@@ -45,11 +45,11 @@ fn applied(request: wire::ApplyWorkloadRequest) -> wire::ApplyWorkloadResponse {
 }
 
 #[test]
-fn a_write_is_tried_elsewhere_with_the_same_request_id() {
-    let (first, second) = (Seen::default(), Seen::default());
+fn write_fails_over_with_same_request_id() {
+    let (first, second) = (Recorder::default(), Recorder::default());
     let (seen_first, seen_second) = (first.clone(), second.clone());
     let schedulers = Schedulers::new()
-        .with_dead_one()
+        .with_dead_socket()
         .with(Script {
             apply: Box::new(move |request| {
                 seen_first.add(request.request_id);
@@ -72,8 +72,8 @@ fn a_write_is_tried_elsewhere_with_the_same_request_id() {
 }
 
 #[test]
-fn where_nobody_answers_it_is_said_who_was_asked() {
-    let schedulers = Schedulers::new().with_dead_one().with_dead_one();
+fn connection_error_lists_schedulers_tried() {
+    let schedulers = Schedulers::new().with_dead_socket().with_dead_socket();
     let (code, out, err) = schedulers.run("get tasks");
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.starts_with("error: unable to connect to any scheduler; tried:"), "{err}");
@@ -86,15 +86,17 @@ fn where_nobody_answers_it_is_said_who_was_asked() {
 }
 
 #[test]
-fn nothing_is_applied_when_one_document_is_refused() {
-    let seen = Seen::default();
+fn apply_changes_nothing_if_one_document_is_rejected() {
+    let seen = Recorder::default();
     let applies = seen.clone();
     let schedulers = Schedulers::new().with(Script {
         apply: Box::new(move |request| {
             applies.add(request.validate_only);
             if request.name == "b" {
                 let field = "spec.template.containers[0].image";
-                return Err(dray_proto::convert::Invalid::field(field, "there is no such image").into());
+                return Err(
+                    dray_proto::convert::ValidationError::field(field, "there is no such image").into()
+                );
             }
             Ok(applied(request))
         }),
@@ -126,7 +128,7 @@ fn sent(index: u64, object: wire::watch_response::Object) -> Result<wire::WatchR
 }
 
 /// Scripts a scheduler whose migration reaches phase `end` after the first watch stream breaks.
-fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Seen<u64>) -> Script {
+fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Recorder<u64>) -> Script {
     use wire::watch_response::Object::{Migration, Synced};
     let watches = watches.clone();
     Script {
@@ -152,8 +154,8 @@ fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Seen<u6
 }
 
 #[test]
-fn a_migration_is_followed_across_a_lost_scheduler() {
-    let watches = Seen::default();
+fn migrate_wait_survives_broken_watch() {
+    let watches = Recorder::default();
     let schedulers = Schedulers::new().with(migrating(wire::MigrationPhase::Cleaned, "", &watches));
     let (code, out, err) = schedulers.run("migrate redis-0 --to node-2 --wait");
     assert_eq!(code, 0, "{err}");
@@ -163,11 +165,11 @@ fn a_migration_is_followed_across_a_lost_scheduler() {
 }
 
 #[test]
-fn progress_in_a_pipe_repeats_no_line() {
+fn piped_progress_has_no_duplicate_lines() {
     use wire::MigrationPhase::{Cleaned, Converged, Reserved};
     use wire::watch_response::Object::Migration;
     let at = |(phase, round)| {
-        let progress = Some(wire::Progress { round, ..Default::default() });
+        let progress = Some(wire::TransferStatus { round, ..Default::default() });
         sent(0, Migration(wire::Migration { progress, ..migration(phase, "") }))
     };
     let script = Script {
@@ -179,14 +181,14 @@ fn progress_in_a_pipe_repeats_no_line() {
 }
 
 #[test]
-fn an_aborted_migration_fails() {
-    let watches = Seen::default();
+fn migrate_wait_fails_on_abort() {
+    let watches = Recorder::default();
     let script = migrating(wire::MigrationPhase::Aborted, "cancelled by the user", &watches);
     let (code, out, err) = Schedulers::new().with(script).run("migrate redis-0 --wait");
     assert_eq!(code, 1);
     assert!(out.ends_with("redis-0 runs on node-1 as before\n"), "{out}");
     assert!(err.contains("warning: migration/m-1 was aborted: cancelled by the user"), "{err}");
-    let watches = Seen::default();
+    let watches = Recorder::default();
     let script = migrating(wire::MigrationPhase::Aborted, "cancelled by the user", &watches);
     let (code, out, _) = Schedulers::new().with(script).run("migrate redis-0 --wait -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
@@ -194,10 +196,10 @@ fn an_aborted_migration_fails() {
 }
 
 #[test]
-fn a_group_is_asked_for_as_one_and_followed() {
+fn migrate_group_sends_one_request_and_waits() {
     use wire::watch_response::Object::{Migration, Synced};
-    let asked = Seen::default();
-    let requests = asked.clone();
+    let recorded = Recorder::default();
+    let requests = recorded.clone();
     let member = |name: &str, task: &str, phase| wire::Migration {
         name: name.into(),
         task: task.into(),
@@ -222,15 +224,15 @@ fn a_group_is_asked_for_as_one_and_followed() {
     assert_eq!(code, 0, "{err}");
     assert!(out.contains("migration/m-1: db-0 from node-1 to node-2 in g-1"), "{out}");
     assert!(out.contains("db-0 runs on node-2") && out.contains("web-0 runs on node-2"), "{out}");
-    let (tasks, target, policy) = asked.all().remove(0);
+    let (tasks, target, policy) = recorded.all().remove(0);
     assert_eq!((tasks, target.as_str()), (vec!["web-0".to_owned(), "db-0".to_owned()], "node-2"));
     assert_eq!((policy.downtime_budget_ms, policy.on_timeout()), (50, wire::OnTimeout::Force));
 }
 
 #[test]
-fn one_that_is_refused_is_named_and_the_others_begin() {
-    let asked = Seen::default();
-    let script = |asked: Seen<String>| Script {
+fn migrate_reports_rejected_task_and_starts_the_rest() {
+    let asked = Recorder::default();
+    let script = |asked: Recorder<String>| Script {
         create_migration: Box::new(move |request| {
             asked.add(request.task.clone());
             match request.task.as_str() {
@@ -264,19 +266,19 @@ fn one_that_is_refused_is_named_and_the_others_begin() {
 }
 
 #[test]
-fn a_dry_run_tells_what_is_in_the_way_and_what_it_costs() {
-    let answer = |blocked: bool| {
-        let finding = wire::Finding {
-            severity: wire::finding::Severity::Blocker.into(),
+fn migrate_dry_run_reports_blockers_and_estimate() {
+    let response = |blocked: bool| {
+        let finding = wire::PreflightFinding {
+            severity: wire::preflight_finding::Severity::Blocker.into(),
             check: "Traced".into(),
             message: "a debugger is attached".into(),
         };
         wire::PreflightMigrationResponse {
             source: "node-1".into(),
             target: "node-2".into(),
-            terms: Some(wire::MigrationTerms { downtime_budget_ms: 100, ..Default::default() }),
+            params: Some(wire::MigrationParams { downtime_budget_ms: 100, ..Default::default() }),
             findings: if blocked { vec![finding] } else { Vec::new() },
-            estimate: Some(wire::Estimate {
+            estimate: Some(wire::MigrationEstimate {
                 processes: 3,
                 memory_bytes: 64 << 20,
                 freeze_us: 60_000,
@@ -284,7 +286,8 @@ fn a_dry_run_tells_what_is_in_the_way_and_what_it_costs() {
             }),
         }
     };
-    let script = |blocked| Script { preflight: Box::new(move |_| Ok(answer(blocked))), ..Default::default() };
+    let script =
+        |blocked| Script { preflight: Box::new(move |_| Ok(response(blocked))), ..Default::default() };
     let (code, out, _) = Schedulers::new().with(script(false)).run("migrate redis-0 --dry-run");
     assert_eq!(code, 0);
     assert!(out.starts_with("redis-0 from node-1 to node-2 could begin (dry run)\n"), "{out}");
@@ -296,10 +299,10 @@ fn a_dry_run_tells_what_is_in_the_way_and_what_it_costs() {
 }
 
 #[test]
-fn ctrl_c_ends_the_waiting_only_and_says_so() {
+fn ctrl_c_stops_waiting_but_not_the_migration() {
     use wire::watch_response::Object::{Migration, Synced};
     let begun = || migration(wire::MigrationPhase::PreCopy, "");
-    let watched = Seen::default();
+    let watched = Recorder::default();
     let watches = watched.clone();
     let schedulers = Schedulers::new().with(Script {
         create_migration: Box::new(move |_| Ok(begun())),
@@ -315,21 +318,21 @@ fn ctrl_c_ends_the_waiting_only_and_says_so() {
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(130), "{said}");
-    assert!(said.contains("migration/m-1 goes on"), "{said}");
-    assert!(said.contains("clusterctl cancel m-1"), "{said}");
+    let err = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(130), "{err}");
+    assert!(err.contains("migration/m-1 goes on"), "{err}");
+    assert!(err.contains("clusterctl cancel m-1"), "{err}");
 }
 
 /// Scripts a scheduler that drains `node-1`, which has the given tasks. Running tasks are migrating if
 /// `moves` is set, and blocked otherwise.
-fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, moves: bool) -> Script {
+fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> Script {
     use wire::watch_response::Object::{Synced, Task};
     let running: Vec<_> = tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
-    let moving = running.iter().filter(|_| moves).map(|(id, _)| (*id).to_owned()).collect();
-    let why = |id: &str| wire::Blocked { task: id.into(), reason: "it never moves".into() };
-    let blocked = running.iter().filter(|_| !moves).map(|(id, _)| why(id)).collect();
-    let plan = wire::DrainResponse { node: None, moving, blocked };
+    let migrating = running.iter().filter(|_| can_migrate).map(|(id, _)| (*id).to_owned()).collect();
+    let why = |id: &str| wire::BlockedTask { task: id.into(), reason: "it never moves".into() };
+    let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
+    let plan = wire::DrainResponse { node: None, migrating, blocked };
     let there = |(id, phase): &(&str, wire::TaskPhase)| {
         let (id, phase) = ((*id).into(), (*phase).into());
         sent(0, Task(wire::Task { id, phase, node: "node-1".into(), ..Default::default() }))
@@ -342,7 +345,7 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, moves: bool) -> Script 
 }
 
 #[test]
-fn a_drain_is_over_when_nothing_runs_on_the_node() {
+fn drain_completes_when_no_task_is_running() {
     use wire::TaskPhase::{Exited, Running, Stopped};
     let ended = vec![("once-0", Exited), ("kept-0", Stopped)];
     let (code, out, err) = Schedulers::new().with(draining(ended.clone(), true)).run("drain node-1");
@@ -362,7 +365,7 @@ fn a_drain_is_over_when_nothing_runs_on_the_node() {
 }
 
 #[test]
-fn a_drain_goes_on_when_nobody_waits_for_it() {
+fn drain_continues_after_client_stops_waiting() {
     let script = || draining(vec![("redis-0", wire::TaskPhase::Running)], true);
     let (code, out, _) = Schedulers::new().with(script()).run("drain node-1 --no-wait");
     assert!(code == 0 && out.starts_with("node/node-1 draining\n") && !out.contains("drained"), "{out}");
@@ -373,19 +376,19 @@ fn a_drain_goes_on_when_nobody_waits_for_it() {
     let mut child =
         schedulers.clusterctl("drain node-1").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     // Once clusterctl prints what it is waiting for, its Ctrl-C handler is installed.
-    let mut said = std::io::BufReader::new(child.stderr.take().unwrap());
+    let mut stderr = std::io::BufReader::new(child.stderr.take().unwrap());
     let mut first = String::new();
-    said.read_line(&mut first).unwrap();
+    stderr.read_line(&mut first).unwrap();
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let mut last = String::new();
-    said.read_to_string(&mut last).unwrap();
+    stderr.read_to_string(&mut last).unwrap();
     assert_eq!(last, "node/node-1 goes on draining; `clusterctl uncordon node-1` ends it\n", "after {first}");
     assert_eq!(child.wait().unwrap().code(), Some(130));
 }
 
 #[test]
-fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
+fn rebalance_prints_plan_and_projected_load() {
     let shares = |cpu_permille| Some(wire::LoadShares { cpu_permille, memory_permille: 200 });
     let load = move |node: &str, before, after| wire::NodeLoad {
         node: node.into(),
@@ -394,7 +397,7 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
     };
     let script = || Script {
         rebalance: Box::new(move |request| {
-            assert!(request.validate_only && request.moves_max == 1, "{request:?}");
+            assert!(request.validate_only && request.max_migrations == 1, "{request:?}");
             let migration = wire::Migration {
                 name: "m-1".into(),
                 task: "web-1".into(),
@@ -410,7 +413,7 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
                 )]
                 .into(),
                 loads: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
-                blocked: vec![wire::Blocked { task: "db-0".into(), reason: "it never moves".into() }],
+                blocked: vec![wire::BlockedTask { task: "db-0".into(), reason: "it never moves".into() }],
             })
         }),
         ..Default::default()
@@ -441,7 +444,7 @@ node-3   0%    10%         20%      20%
 }
 
 #[test]
-fn what_is_missing_is_part_of_the_error_and_what_has_ended_is_not_waited_for() {
+fn apply_wait_reports_pending_and_exited_tasks() {
     use wire::watch_response::Object::{Synced, Task};
     let script = |phase: wire::TaskPhase| Script {
         apply: Box::new(|request| Ok(applied(request))),
@@ -457,7 +460,7 @@ fn what_is_missing_is_part_of_the_error_and_what_has_ended_is_not_waited_for() {
         }),
         ..Default::default()
     };
-    for (phase, says) in [
+    for (phase, expected) in [
         (wire::TaskPhase::Pending, "0 of 1 ready; redis-0 is Pending: no node has room"),
         (wire::TaskPhase::Exited, "task/redis-0 has ended (exit code 0) and won't be started again"),
     ] {
@@ -465,12 +468,12 @@ fn what_is_missing_is_part_of_the_error_and_what_has_ended_is_not_waited_for() {
         let file = manifest(&schedulers, &["redis"]);
         let (code, _, err) = schedulers.run(&format!("apply -f {file} --wait --timeout 2s"));
         let last = err.lines().last().unwrap();
-        assert!(code == 1 && last.starts_with("error: ") && last.ends_with(says), "{err}");
+        assert!(code == 1 && last.starts_with("error: ") && last.ends_with(expected), "{err}");
     }
 }
 
 #[test]
-fn what_can_be_deleted_is_and_the_rest_is_named() {
+fn delete_continues_past_errors_and_reports_them() {
     let schedulers = Schedulers::new().with(Script {
         delete: Box::new(|request| match request.name.as_str() {
             "b" => Err(with_reason(Code::NotFound, "UnknownWorkload", "there is no workload b")),
@@ -487,7 +490,7 @@ fn what_can_be_deleted_is_and_the_rest_is_named() {
 }
 
 #[test]
-fn a_move_that_nothing_needs_is_no_error_and_a_refusal_names_the_flag() {
+fn noop_migrate_succeeds_and_rejection_names_flag() {
     let schedulers = Schedulers::new().with(Script {
         tasks: Box::new(|_| {
             let phase = wire::TaskPhase::Running.into();
@@ -496,7 +499,7 @@ fn a_move_that_nothing_needs_is_no_error_and_a_refusal_names_the_flag() {
             Ok(wire::ListTasksResponse { tasks: vec![task], index: 1 })
         }),
         create_migration: Box::new(|_| {
-            Err(dray_proto::convert::Invalid::field("policy.timeout", "1ms is out of range").into())
+            Err(dray_proto::convert::ValidationError::field("policy.timeout", "1ms is out of range").into())
         }),
         ..Default::default()
     });
@@ -507,7 +510,7 @@ fn a_move_that_nothing_needs_is_no_error_and_a_refusal_names_the_flag() {
 }
 
 #[test]
-fn a_long_list_is_taken_and_a_reader_that_goes_away_is_no_error() {
+fn large_list_into_closed_pipe_succeeds() {
     let event = wire::Event { message: "x".repeat(100), ..Default::default() };
     let events = vec![event; 100_000];
     let schedulers = Schedulers::new().with(Script {
@@ -527,20 +530,20 @@ fn lines(texts: &str) -> Vec<wire::LogLine> {
 }
 
 #[test]
-fn followed_logs_go_on_after_what_was_read() {
-    let opened = Seen::default();
+fn logs_follow_resumes_from_last_position() {
+    let opened = Recorder::default();
     let opens = opened.clone();
     // The second node's clock is behind the first node's.
     let (first, second) =
-        (wire::LogPlace { position: 100, at_ms: 9 }, wire::LogPlace { position: 200, at_ms: 2 });
+        (wire::LogCursor { position: 100, at_ms: 9 }, wire::LogCursor { position: 200, at_ms: 2 });
     let schedulers = Schedulers::new().with(Script {
         logs: Box::new(move |request| {
-            let asked = (request.tail_lines, request.since_ms, request.after);
-            opens.add(asked);
-            let answer = |text, read| Ok(wire::LogsResponse { lines: lines(text), read: Some(read) });
-            match asked {
-                (Some(1), Some(60_000), None) => vec![answer("two", first), Err(no_leader())],
-                (None, None, Some(after)) if after == first => vec![answer("three four", second)],
+            let query = (request.tail_lines, request.since_ms, request.after);
+            opens.add(query);
+            let response = |text, read| Ok(wire::LogsResponse { lines: lines(text), read: Some(read) });
+            match query {
+                (Some(1), Some(60_000), None) => vec![response("two", first), Err(no_leader())],
+                (None, None, Some(after)) if after == first => vec![response("three four", second)],
                 other => panic!("unexpected logs request: {other:?}"),
             }
         }),
@@ -557,7 +560,7 @@ fn followed_logs_go_on_after_what_was_read() {
 }
 
 #[test]
-fn logs_of_several_tasks_say_whose_each_line_is() {
+fn logs_of_multiple_tasks_are_prefixed() {
     let schedulers = Schedulers::new().with(Script {
         tasks: Box::new(|request| {
             assert_eq!(request.label_selector, "app=shop");
@@ -577,7 +580,7 @@ fn logs_of_several_tasks_say_whose_each_line_is() {
 }
 
 #[test]
-fn exec_passes_input_and_the_exit_code_on() {
+fn exec_forwards_stdin_and_exit_code() {
     let schedulers = Schedulers::new().with(Script::default());
     let mut command = schedulers.clusterctl("exec -i redis-0 -- cat");
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -588,7 +591,7 @@ fn exec_passes_input_and_the_exit_code_on() {
 }
 
 #[test]
-fn exec_gives_the_terminal_back() {
+fn exec_restores_terminal_mode() {
     let schedulers = Schedulers::new().with(Script::default());
     let (mut master, terminal) = terminal();
     let before = tcgetattr(&terminal).unwrap();
@@ -637,9 +640,12 @@ fn read_until(master: &mut std::fs::File, text: &str) {
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !condition() {
-        assert!(began.elapsed() < std::time::Duration::from_secs(10), "timed out waiting for the condition");
+        assert!(
+            started.elapsed() < std::time::Duration::from_secs(10),
+            "timed out waiting for the condition"
+        );
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }

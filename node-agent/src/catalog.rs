@@ -15,7 +15,7 @@ use tokio::sync::watch;
 #[derive(Debug, Clone)]
 pub(crate) struct Catalog {
     path: Arc<Path>,
-    known: Arc<watch::Sender<Arc<catalog::Catalog>>>,
+    current: Arc<watch::Sender<Arc<catalog::Catalog>>>,
 }
 
 impl Catalog {
@@ -24,25 +24,25 @@ impl Catalog {
         let path: PathBuf = machine.config.run_dir.join("catalog.json");
         let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         let known: catalog::Catalog = known.unwrap_or_default();
-        Catalog { path: path.into(), known: Arc::new(watch::Sender::new(Arc::new(known))) }
+        Catalog { path: path.into(), current: Arc::new(watch::Sender::new(Arc::new(known))) }
     }
 
-    pub(crate) fn known(&self) -> Arc<catalog::Catalog> {
-        self.known.borrow().clone()
+    pub(crate) fn current(&self) -> Arc<catalog::Catalog> {
+        self.current.borrow().clone()
     }
 
     /// Subscribes to catalog changes.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<catalog::Catalog>> {
-        self.known.subscribe()
+        self.current.subscribe()
     }
 
     /// Applies a catalog change from a scheduler. `index` is the last Raft log entry that the scheduler knew.
     pub(crate) fn apply(&self, change: CatalogChange, index: u64) {
-        self.known.send_modify(|known| Arc::make_mut(known).apply(change, index));
+        self.current.send_modify(|known| Arc::make_mut(known).apply(change, index));
     }
 
     /// Writes the catalog to disk after every change. Runs for the lifetime of the agent.
-    pub(crate) async fn keep(self) {
+    pub(crate) async fn run_persist_loop(self) {
         let mut changes = self.watch();
         while changes.changed().await.is_ok() {
             let (path, known) = (self.path.clone(), changes.borrow_and_update().clone());

@@ -1,36 +1,41 @@
 //! Wall-clock time, and a stopwatch for the steps of a migration.
 
 use dray_linux::clock::unix_us;
-use dray_model::migration::{Side, Step};
+use dray_model::migration::{MigrationStep, Side};
 use std::time::Instant;
 
 /// Times the consecutive steps of one side (source or target) of a migration.
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub(crate) struct Stopwatch {
     side: Side,
-    pub(crate) steps: Vec<Step>,
-    began_us: u64,
-    began: Instant,
+    pub(crate) steps: Vec<MigrationStep>,
+    lap_start_us: u64,
+    lap_start: Instant,
 }
 
-impl Clock {
-    pub(crate) fn begin(side: Side) -> Clock {
-        Clock { side, steps: Vec::new(), began_us: unix_us(), began: Instant::now() }
+impl Stopwatch {
+    pub(crate) fn start(side: Side) -> Stopwatch {
+        Stopwatch { side, steps: Vec::new(), lap_start_us: unix_us(), lap_start: Instant::now() }
     }
 
     /// Records the current step under `name` and starts timing the next one.
     pub(crate) fn lap(&mut self, name: &str) {
-        let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.steps.push(Step { side: self.side, name: name.into(), began_us: self.began_us, took_us });
-        self.began_us = unix_us();
-        self.began = Instant::now();
+        let took_us = u64::try_from(self.lap_start.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.steps.push(MigrationStep {
+            side: self.side,
+            name: name.into(),
+            started_us: self.lap_start_us,
+            took_us,
+        });
+        self.lap_start_us = unix_us();
+        self.lap_start = Instant::now();
     }
 
     /// Splits the final `took_us` microseconds off the last recorded step into a separate step.
     pub(crate) fn split(&mut self, name: &str, took_us: u64) {
         let Some(last) = self.steps.last_mut() else { return };
         last.took_us = last.took_us.saturating_sub(took_us);
-        let began_us = last.began_us + last.took_us;
-        self.steps.push(Step { side: self.side, name: name.into(), began_us, took_us });
+        let started_us = last.started_us + last.took_us;
+        self.steps.push(MigrationStep { side: self.side, name: name.into(), started_us, took_us });
     }
 }

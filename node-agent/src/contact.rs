@@ -11,11 +11,11 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// How long starting a container waits for an expired lease to be renewed.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The agent's last contact with a leader, and the lease derived from that contact.
 #[derive(Debug, Default)]
-pub(crate) struct Contact {
+pub(crate) struct LeaderContact {
     /// When the last acknowledged heartbeat was sent. Zero if there was none.
     sent_ms: AtomicU64,
     /// When this node last confirmed a control plane outage (no node can reach a leader). Zero if never.
@@ -25,22 +25,22 @@ pub(crate) struct Contact {
     renewed: Notify,
 }
 
-impl Contact {
+impl LeaderContact {
     /// Records that a leader acknowledged the heartbeat sent at `sent_ms`, along with the lease duration.
     pub(crate) fn acknowledge(&self, sent_ms: u64, lease: Duration) {
-        self.remember(lease);
+        self.set_lease_duration(lease);
         self.sent_ms.fetch_max(sent_ms, Ordering::Relaxed);
         self.renewed.notify_waiters();
     }
 
-    /// Returns the lease's expiry time. If the lease has expired, waits up to [`LEASE_TIMEOUT`] for a
+    /// Returns the lease's expiry time. If the lease has expired, waits up to [`LEASE_RENEWAL_TIMEOUT`] for a
     /// renewal.
     pub(crate) async fn lease(&self) -> Option<u64> {
         let renewed = self.renewed.notified();
         if self.remaining().is_zero() {
-            let _ = timeout(LEASE_TIMEOUT, renewed).await;
+            let _ = timeout(LEASE_RENEWAL_TIMEOUT, renewed).await;
         }
-        Some(self.ends_ms()).filter(|ends_ms| *ends_ms > boot_ms())
+        Some(self.expires_ms()).filter(|ends_ms| *ends_ms > boot_ms())
     }
 
     /// How many milliseconds ago the last acknowledged heartbeat was sent.
@@ -51,14 +51,14 @@ impl Contact {
 
     /// Time left until the lease expires.
     pub(crate) fn remaining(&self) -> Duration {
-        Duration::from_millis(self.ends_ms().saturating_sub(boot_ms()))
+        Duration::from_millis(self.expires_ms().saturating_sub(boot_ms()))
     }
 
     /// The lease's expiry time. Zero if the node has not had a lease yet.
-    pub(crate) fn ends_ms(&self) -> u64 {
+    pub(crate) fn expires_ms(&self) -> u64 {
         match self.sent_ms.load(Ordering::Relaxed).max(self.outage_ms.load(Ordering::Relaxed)) {
             0 => 0,
-            sent_ms => fence::ends_ms(self.full(), sent_ms),
+            sent_ms => fence::expiry_ms(self.lease_duration(), sent_ms),
         }
     }
 
@@ -68,11 +68,11 @@ impl Contact {
     }
 
     /// The full duration of a lease.
-    pub(crate) fn full(&self) -> Duration {
+    pub(crate) fn lease_duration(&self) -> Duration {
         Duration::from_millis(self.lease_ms.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn remember(&self, lease: Duration) {
+    pub(crate) fn set_lease_duration(&self, lease: Duration) {
         self.lease_ms.store(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }

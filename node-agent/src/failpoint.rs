@@ -16,16 +16,17 @@ static DIR: LazyLock<Option<PathBuf>> =
 /// Runs the action that a test has configured for the failpoint, if any.
 pub(crate) async fn reach(node: &NodeName, point: &str) -> Result<()> {
     match &*DIR {
-        Some(dir) => obey(&dir.join(format!("{node}.{point}")), point).await,
+        Some(dir) => trigger(&dir.join(format!("{node}.{point}")), point).await,
         None => Ok(()),
     }
 }
 
-async fn obey(switch: &Path, point: &str) -> Result<()> {
+async fn trigger(switch: &Path, point: &str) -> Result<()> {
     let Ok(action) = std::fs::read_to_string(switch) else { return Ok(()) };
     let action = action.trim();
     tracing::warn!(point, action, "failpoint");
-    std::fs::write(switch.with_added_extension("reached"), "").context("failed to mark the failpoint as reached")?;
+    std::fs::write(switch.with_added_extension("reached"), "")
+        .context("failed to mark the failpoint as reached")?;
     if action == "pause" {
         while switch.exists() {
             tokio::time::sleep(Duration::from_millis(10)).await;

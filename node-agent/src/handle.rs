@@ -3,8 +3,8 @@
 //! The node actor (`node`) owns this node's assignment and observed state. With a [`NodeHandle`], any module
 //! can read the assignment and send events to the actor. Only the actor changes the assignment.
 
-use crate::machine::Place;
-use agent_core::Event;
+use crate::machine::NodeAddressing;
+use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
@@ -14,37 +14,37 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Capacity of the node actor's mailbox.
-const MESSAGES: usize = 256;
+const MAILBOX_CAPACITY: usize = 256;
 /// Maximum number of warnings queued for the leader. Further warnings are only logged.
 const WARNINGS_MAX: usize = 100;
 
 /// A message to the node actor.
 #[derive(Debug)]
-pub(crate) enum Message {
+pub(crate) enum NodeMessage {
     /// A session with the leader was established.
     Joined {
         /// The cluster's address range and this node's address in it.
-        place: Place,
+        place: NodeAddressing,
         lease_ms: u64,
     },
     /// The leader sent a new assignment for this node.
     Assigned(Box<Assignment>),
     /// The lease of this node's containers was renewed.
-    Renewed,
+    LeaseRenewed,
     /// A lifecycle event of an instance.
-    Happened(InstanceId, Event),
+    InstanceEvent(InstanceId, InstanceEvent),
     /// One container of a multi-container instance started or exited.
-    Containers(InstanceId),
+    ContainersChanged(InstanceId),
     /// The previously unresponsive shim of an instance has responded, or is confirmed dead.
-    Found(InstanceId),
+    ShimResolved(InstanceId),
     /// A source node wants to start a migration's transfer. The reply is `None` if this node is not prepared
     /// for the migration.
-    Receive(MigrationId, NodeName, oneshot::Sender<Option<Incoming>>),
+    Receive(MigrationId, NodeName, oneshot::Sender<Option<IncomingMigration>>),
 }
 
 /// The node actor's permission to receive a migrating task.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingMigration {
     /// The instance that the task becomes on this node.
     pub(crate) id: InstanceId,
     pub(crate) migration: MigrationAssignment,
@@ -56,25 +56,25 @@ pub(crate) struct Incoming {
 #[derive(Debug, Clone)]
 pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
-    messages: mpsc::Sender<Message>,
+    messages: mpsc::Sender<NodeMessage>,
     /// Warnings not yet sent to the leader.
     warnings: Arc<Mutex<Vec<NodeWarning>>>,
 }
 
 /// The node actor's ends of the channels behind [`NodeHandle`].
 #[derive(Debug)]
-pub(crate) struct NodeEnds {
+pub(crate) struct NodeChannels {
     pub(crate) assignment: watch::Sender<Arc<Assignment>>,
-    pub(crate) messages: mpsc::Receiver<Message>,
+    pub(crate) messages: mpsc::Receiver<NodeMessage>,
 }
 
 impl NodeHandle {
     /// Creates a handle, and the opposite channel ends for the node actor.
-    pub(crate) fn new() -> (NodeHandle, NodeEnds) {
+    pub(crate) fn new() -> (NodeHandle, NodeChannels) {
         let (assignment, assigned) = watch::channel(Arc::default());
-        let (sender, messages) = mpsc::channel(MESSAGES);
+        let (sender, messages) = mpsc::channel(MAILBOX_CAPACITY);
         let handle = NodeHandle { assignment: assigned, messages: sender, warnings: Arc::default() };
-        (handle, NodeEnds { assignment, messages })
+        (handle, NodeChannels { assignment, messages })
     }
 
     /// The latest assignment that the node actor has accepted.
@@ -112,14 +112,14 @@ impl NodeHandle {
     }
 
     /// Sends a message to the node actor.
-    pub(crate) async fn tell(&self, message: Message) {
+    pub(crate) async fn send(&self, message: NodeMessage) {
         // Sending can't fail: the node actor runs until the process exits.
         let _ = self.messages.send(message).await;
     }
 
     /// Sends an instance's lifecycle event to the node actor.
-    pub(crate) async fn happened(&self, id: &InstanceId, event: Event) {
-        self.tell(Message::Happened(id.clone(), event)).await;
+    pub(crate) async fn send_event(&self, id: &InstanceId, event: InstanceEvent) {
+        self.send(NodeMessage::InstanceEvent(id.clone(), event)).await;
     }
 }
 

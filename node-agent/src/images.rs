@@ -7,14 +7,14 @@ mod progress;
 mod pull;
 pub(crate) mod registry;
 
-pub(crate) use progress::Progress;
+pub(crate) use progress::ProgressTracker;
 pub(crate) use pull::pull;
 
-use crate::expected::Expected;
 use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
+use crate::pending_imports::PendingImports;
 use anyhow::{Context as _, Result, bail};
-use container_image::{Collected, Digest, Reference};
+use container_image::{Digest, GcSummary, ImageReference};
 use dray_model::assignment::{ImageAssignment, ImageReport};
 use dray_model::image::pinned;
 use dray_proto::v1::ImageProgress;
@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 
 /// Delay before retrying a failed image fetch, removal or garbage collection.
-const IMAGE_RETRY_PAUSE: Duration = Duration::from_secs(5);
+const IMAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Shared handle to the container images on this node. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -34,27 +34,27 @@ pub(crate) struct Images {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
     /// The images in the store, by reference.
-    kept: watch::Sender<BTreeMap<String, ImageReport>>,
+    stored: watch::Sender<BTreeMap<String, ImageReport>>,
     /// Images that were imported here and aren't assigned yet, by name and digest.
-    pub(crate) expected: Expected<String>,
+    pub(crate) pending_imports: PendingImports<String>,
     /// The images that are being fetched from other nodes.
-    fetches: Arc<Mutex<BTreeMap<Digest, Weak<Fetching>>>>,
-    /// Wakes [`keep`] to collect garbage after a pull, because an aborted pull may leave orphaned layers.
+    fetches: Arc<Mutex<BTreeMap<Digest, Weak<SharedFetch>>>>,
+    /// Wakes [`run_reconciler`] to collect garbage after a pull, because an aborted pull may leave orphaned layers.
     pull_ended: Arc<Notify>,
 }
 
 /// State shared by all callers that wait for the same image to be fetched.
 #[derive(Debug)]
-struct Fetching {
+struct SharedFetch {
     /// Lets one caller fetch the image while the others wait.
-    turn: Semaphore,
-    progress: Progress,
+    permit: Semaphore,
+    progress: ProgressTracker,
 }
 
 /// Triggers garbage collection of the image store when dropped.
-struct Sweep(Arc<Notify>);
+struct GcGuard(Arc<Notify>);
 
-impl Drop for Sweep {
+impl Drop for GcGuard {
     fn drop(&mut self) {
         self.0.notify_one();
     }
@@ -66,8 +66,8 @@ impl Images {
         Images {
             machine,
             node,
-            kept: watch::Sender::default(),
-            expected: Expected::new(),
+            stored: watch::Sender::default(),
+            pending_imports: PendingImports::new(),
             fetches: Arc::default(),
             pull_ended: Arc::default(),
         }
@@ -75,69 +75,70 @@ impl Images {
 
     /// Subscribes to changes of the image store's contents.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<String, ImageReport>> {
-        self.kept.subscribe()
+        self.stored.subscribe()
     }
 
     /// Download progress of an image that is being fetched from another node.
     pub(crate) fn progress(&self, digest: &Digest) -> ImageProgress {
         let fetching = self.fetches.lock().get(digest).and_then(Weak::upgrade);
-        fetching.map(|fetching| fetching.progress.now()).unwrap_or_default()
+        fetching.map(|fetching| fetching.progress.snapshot()).unwrap_or_default()
     }
 
-    fn fetching(&self, digest: &Digest) -> Arc<Fetching> {
+    fn fetching(&self, digest: &Digest) -> Arc<SharedFetch> {
         let mut fetches = self.fetches.lock();
         fetches.retain(|_, fetching| fetching.strong_count() > 0);
-        let new = || Arc::new(Fetching { turn: Semaphore::new(1), progress: Progress::default() });
+        let new =
+            || Arc::new(SharedFetch { permit: Semaphore::new(1), progress: ProgressTracker::default() });
         let fetching = fetches.get(digest).and_then(Weak::upgrade).unwrap_or_else(new);
         fetches.insert(digest.clone(), Arc::downgrade(&fetching));
         fetching
     }
 
-    fn sweep_afterwards(&self) -> Sweep {
-        Sweep(self.pull_ended.clone())
+    fn gc_guard(&self) -> GcGuard {
+        GcGuard(self.pull_ended.clone())
     }
 }
 
 /// Fetches and removes images to match the assignment. Runs for the lifetime of the agent.
-pub(crate) async fn keep(images: Images) {
+pub(crate) async fn run_reconciler(images: Images) {
     refresh(&images).await;
     let mut assignment = images.node.watch_assignment();
     // A killed agent may have left unreferenced files behind.
-    let mut littered = true;
+    let mut needs_gc = true;
     loop {
         let assigned: Vec<_> = assignment.borrow_and_update().images.values().cloned().collect();
-        let (surplus, wanted): (Vec<_>, Vec<_>) = assigned.into_iter().partition(|image| image.surplus);
-        let mut missed = false;
+        let (surplus, wanted): (Vec<_>, Vec<_>) = assigned.into_iter().partition(|image| image.unused);
+        let mut needs_retry = false;
         let known: BTreeSet<_> = wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
-        images.expected.heard_of(|image| known.contains(image));
+        images.pending_imports.prune(|image| known.contains(image));
         for image in wanted {
             if let Err(error) = ensure(&images, &image).await {
                 tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
-                (missed, littered) = (true, true);
+                (needs_retry, needs_gc) = (true, true);
             }
         }
         for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
-            if images.expected.all().contains(&image.reference) {
-                missed = true;
-            } else if let Err(error) = forget(&images, image).await {
+            if images.pending_imports.all().contains(&image.reference) {
+                needs_retry = true;
+            } else if let Err(error) = untag(&images, image).await {
                 tracing::warn!(image = image.reference, "failed to remove image: {error:#}");
-                missed = true;
+                needs_retry = true;
             } else {
-                littered = true;
+                needs_gc = true;
             }
         }
-        if littered {
-            littered = !sweep(&images).await;
-            missed |= littered;
+        if needs_gc {
+            needs_gc = !collect_garbage(&images).await;
+            needs_retry |= needs_gc;
         }
         tokio::select! {
             // Cancel-safe: an assignment change stays pending if the retry delay fires first.
             changed = assignment.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(IMAGE_RETRY_PAUSE), if missed => {}
+            () = tokio::time::sleep(IMAGE_RETRY_DELAY), if needs_retry => {}
             // Cancel-safe: an unconsumed notification is kept for the next iteration.
             () = images.pull_ended.notified() => {
                 refresh(&images).await;
-                littered = true;
+                needs_gc = true;
             }
         }
     }
@@ -146,7 +147,7 @@ pub(crate) async fn keep(images: Images) {
 /// Lists the image store and publishes the result for the leader session to report.
 pub(crate) async fn refresh(images: &Images) {
     match images.machine.blocking(list).await {
-        Ok(kept) => publish(&images.kept, kept),
+        Ok(kept) => publish(&images.stored, kept),
         Err(error) => tracing::error!("failed to list images: {error:#}"),
     }
 }
@@ -181,21 +182,24 @@ pub(crate) async fn layers(
         .machine
         .blocking(move |machine| {
             let image = machine.images.image(&digest)?;
-            machine.images.stack(&image, &machine.bounds.image).with_context(|| format!("failed to unpack image {name}"))
+            machine
+                .images
+                .stack(&image, &machine.limits.image)
+                .with_context(|| format!("failed to unpack image {name}"))
         })
         .await
 }
 
 /// Fetches an image from another node, unless the local store already has it.
 async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
-    let reference: Reference = image.reference.parse()?;
+    let reference: ImageReference = image.reference.parse()?;
     let digest: Digest = image.digest.parse()?;
-    if is_here(images, &reference, &digest).await? {
+    if is_present(images, &reference, &digest).await? {
         return Ok(digest);
     }
     let fetching = images.fetching(&digest);
-    let _turn = fetching.turn.acquire().await?;
-    if is_here(images, &reference, &digest).await? {
+    let _turn = fetching.permit.acquire().await?;
+    if is_present(images, &reference, &digest).await? {
         // The caller that fetched the image may have been cancelled before reporting it to the leader.
         refresh(images).await;
         return Ok(digest);
@@ -220,13 +224,13 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
 
 /// Whether the image is in the local store. An image stored only under another name also gets this pinned
 /// reference. Only imports create names without a digest.
-async fn is_here(images: &Images, reference: &Reference, digest: &Digest) -> Result<bool> {
+async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest) -> Result<bool> {
     let (pinned, wanted) = (reference.pinned(digest), digest.clone());
     let (known, named) = images
         .machine
         .blocking(move |machine| {
             let known = machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
-            Ok((known, !known && machine.images.name(&pinned, &wanted)?))
+            Ok((known, !known && machine.images.tag(&pinned, &wanted)?))
         })
         .await?;
     if named {
@@ -237,11 +241,11 @@ async fn is_here(images: &Images, reference: &Reference, digest: &Digest) -> Res
 
 /// Whether the current assignment still marks the image as unused.
 fn is_surplus(images: &Images, image: &ImageAssignment) -> bool {
-    images.node.assignment().images.get(&image.reference).is_some_and(|image| image.surplus)
+    images.node.assignment().images.get(&image.reference).is_some_and(|image| image.unused)
 }
 
-/// Removes a name from an image. [`sweep`] deletes the files once no named image references them.
-async fn forget(images: &Images, image: &ImageAssignment) -> Result<()> {
+/// Removes a name from an image. [`collect_garbage`] deletes the files once no named image references them.
+async fn untag(images: &Images, image: &ImageAssignment) -> Result<()> {
     let (reference, digest) = (image.reference.parse()?, image.digest.parse()?);
     images.machine.blocking(move |machine| Ok(machine.images.remove(&reference, &digest)?)).await?;
     refresh(images).await;
@@ -250,9 +254,9 @@ async fn forget(images: &Images, image: &ImageAssignment) -> Result<()> {
 
 /// Deletes the blobs and layers that no image references. Returns false if the collection must be retried
 /// later.
-pub(crate) async fn sweep(images: &Images) -> bool {
+pub(crate) async fn collect_garbage(images: &Images) -> bool {
     match images.machine.blocking(|machine| Ok(machine.images.collect_garbage()?)).await {
-        Ok(Collected { blobs, layers, blob_bytes }) => {
+        Ok(GcSummary { blobs, layers, blob_bytes }) => {
             if !blobs.is_empty() || !layers.is_empty() {
                 tracing::info!(
                     blobs = blobs.len(),
@@ -273,10 +277,10 @@ pub(crate) async fn sweep(images: &Images) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::image::normalised;
+    use dray_model::image::normalized;
 
     #[test]
-    fn manifests_and_stores_call_an_image_the_same() {
+    fn manifest_and_store_normalize_references_alike() {
         let digest = format!("sha256:{}", "0".repeat(64));
         for (text, name) in [
             ("redis", "redis:latest"),
@@ -289,8 +293,8 @@ mod tests {
             ("registry.example/library/redis:7", "registry.example/library/redis:7"),
             (&format!("redis@{digest}"), &format!("redis@{digest}")),
         ] {
-            assert_eq!(normalised(text), name);
-            assert_eq!(text.parse::<Reference>().unwrap().to_string(), name);
+            assert_eq!(normalized(text), name);
+            assert_eq!(text.parse::<ImageReference>().unwrap().to_string(), name);
         }
     }
 }

@@ -3,32 +3,33 @@
 //! An instance is a task at a given epoch on this node (`redis-0@3`). This module only locates and removes
 //! resources. Running and migrating containers is the job of `life`, `send` and `receive`.
 
+mod containers;
+mod disk_usage;
 mod dump;
 mod generation;
 mod io_limits;
 mod logs;
-mod members;
 mod priority;
 mod registry;
 mod shim;
 mod trees;
 mod volumes;
-mod written;
 
-pub(crate) use dump::{criu_logs, dump_dir, dump_room, forget_dump, fresh_dir};
+pub(crate) use containers::{
+    ContainerName, InstanceContainer, active_containers, exit_cause, instance_of, list_containers,
+    record_exit_cause, remove_container_list, write_container_list,
+};
+pub(crate) use disk_usage::{TaskDemand, written_bytes};
+pub(crate) use dump::{criu_logs, dump_dir, dump_free_bytes, recreate_dir, remove_dump};
 pub(crate) use generation::{first_generation, next_generation};
 pub(crate) use io_limits::{UnlimitedIo, lift_io_limits, restore_io_limits};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
-pub(crate) use members::{
-    ContainerName, Member, active, cause, forget_members, instance_of, members, note_cause, note_members,
-};
 pub(crate) use priority::{FreezePriority, cpu_shares, reset_priorities};
-pub(crate) use registry::Registry;
+pub(crate) use registry::InstanceMap;
 pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{disk_bytes, trees, upper_dir};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
-    Contents, Home, close_volumes, copy_dir, discard, grow_in_use, home as volume_home, open_volumes,
-    remove_file, stored_volumes, sweep_imports, thaw_all, volumes,
+    LocalVolume, VolumeContents, close_volumes, discard, ensure_replica_dir, grow_in_use,
+    local_volume as volume_home, open_volumes, remove_file, stored_volumes, sweep_imports, thaw_all, volumes,
 };
-pub(crate) use written::{Demand, written_bytes};

@@ -5,13 +5,13 @@ mod outage;
 mod session;
 
 pub(crate) use outage::extend_leases;
-pub(crate) use session::keep;
+pub(crate) use session::run_sessions;
 
-use crate::contact::Contact;
+use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use crate::transfer::Watched;
-use agent_core::Reports;
+use crate::transfer::LiveProgress;
+use agent_core::StatusReports;
 use dray_model::VolumeDir;
 use dray_model::assignment::{ImageReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
@@ -22,19 +22,19 @@ use tokio::sync::watch;
 
 /// The node state that a session watches and reports to the leader on every change.
 #[derive(Debug, Clone)]
-pub(crate) struct News {
+pub(crate) struct ReportSources {
     /// The state of tasks, migrations and checkpoints on this node.
-    pub(crate) reports: watch::Receiver<Arc<Reports>>,
+    pub(crate) reports: watch::Receiver<Arc<StatusReports>>,
     /// The images on this node, by reference.
     pub(crate) images: watch::Receiver<BTreeMap<String, ImageReport>>,
     /// The checkpoint files on this node, with their digests.
     pub(crate) checkpoints: watch::Receiver<BTreeMap<CheckpointName, String>>,
     /// Transfer progress of migrations from and to this node.
-    pub(crate) transfers: watch::Receiver<BTreeMap<MigrationId, Watched>>,
+    pub(crate) transfers: watch::Receiver<BTreeMap<MigrationId, LiveProgress>>,
     /// The volumes that this node has deleted at the leader's request.
     pub(crate) discarded_volumes: watch::Receiver<BTreeSet<VolumeDir>>,
     /// The outcome of the latest replication to each volume replica.
-    pub(crate) copied_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
+    pub(crate) replicated_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the node is under disk pressure. `None` until first measured.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
     /// Resource usage history of the tasks. The session adds the histories of tasks that have migrated to
@@ -44,8 +44,8 @@ pub(crate) struct News {
 
 /// The parts of the agent that a leader session needs.
 #[derive(Debug, Clone)]
-pub(crate) struct Agent {
+pub(crate) struct SessionContext {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    pub(crate) contact: Arc<Contact>,
+    pub(crate) contact: Arc<LeaderContact>,
 }

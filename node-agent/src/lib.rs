@@ -1,64 +1,63 @@
 //! Dray's node agent: runs and live-migrates the containers assigned to one machine.
 //!
 //! One async task, the *node actor* ([`node`]), owns this machine's assignment and observed state. It uses
-//! `agent-core` to decide what to do next and delegates the work to [`life`], [`send`] and [`receive`], which
+//! `agent-core` to decide what to do next and delegates the work to [`lifecycle`], [`send`] and [`receive`], which
 //! report the results back as events. Containers outlive this process: a restarted agent adopts them.
 //!
 //! ```text
-//! scheduler --assignment--> leader --> node --actions--> life, send, receive -->  runtime, image, network, checkpoint
-//!           <---reports----        <--         <-events--                     <--
+//! scheduler --assignment--> leader --> node --actions--> lifecycle, send, receive --> runtime, image, network, checkpoint
+//!           <---reports----        <--         <-events--                          <--
 //! ```
 //!
 //! # Modules
 //!
-//! The modules in `src` are layered. Each may use only those below it in this list, which `tests/rooms`
-//! enforces.
+//! From the highest layer to the lowest:
 //!
 //! ```text
-//! leader      the session with the leading scheduler; lease extension while there is no leader
-//! serve       the gRPC services that other agents and the schedulers call
-//! node        the node actor: reconciles the observed state with the assignment
-//! receive     migration target: receives, restores and resumes a container
-//! life        creates, starts, watches, stops and removes containers
-//! send        migration source: pre-copies, freezes and sends a container; also takes checkpoints
-//! probe       container health checks
-//! usage       measures the tasks' resource usage for the load balancer
-//! checkpoint  the checkpoint file format, and this node's checkpoint store
-//! images      this node's container images; registry pulls and pushes
-//! secrets     provides secrets and configs to containers
-//! volumes     deletes and replicates volumes
-//! names       the DNS server for containers
-//! places      resolves the IP addresses that local containers contact to the nodes that host them
-//! expected    recent imports that may not be in the Raft log yet
-//! reach       programs the kernel's firewall, service IPs and published ports
-//! catalog     this node's copy of the workload catalog
-//! instance    an instance's local resources: shim, files, logs, volumes
-//! transfer    the data streams of a migration
-//! contact     the last contact with a leader, and the resulting lease
-//! handle      the handle through which other modules talk to the node actor
-//! machine     configuration, runtime, cgroups, image store, CRIU, network
-//! failpoint   fault injection for tests
-//! clock       wall-clock time, and a stopwatch
-//! telemetry   the agent's logging setup
+//! leader            the session with the leading scheduler; lease extension while there is no leader
+//! serve             the gRPC services that other agents and the schedulers call
+//! node              the node actor: reconciles the observed state with the assignment
+//! receive           migration target: receives, restores and resumes a container
+//! lifecycle         creates, starts, watches, stops and removes containers
+//! send              migration source: pre-copies, freezes and sends a container; also takes checkpoints
+//! probe             container health checks
+//! usage             measures the tasks' resource usage for the load balancer
+//! checkpoint        the checkpoint file format, and this node's checkpoint store
+//! images            this node's container images; registry pulls and pushes
+//! secrets           provides secrets and configs to containers
+//! volumes           deletes and replicates volumes
+//! dns               the DNS server for containers
+//! endpoints         resolves the IP addresses that local containers contact to the nodes that host them
+//! pending_imports   recent imports that may not be in the Raft log yet
+//! network_policy    programs the kernel's firewall, service IPs and published ports
+//! catalog           this node's copy of the workload catalog
+//! instance          an instance's local resources: shim, files, logs, volumes
+//! transfer          the data streams of a migration
+//! contact           the last contact with a leader, and the resulting lease
+//! handle            the handle through which other modules talk to the node actor
+//! machine           configuration, runtime, cgroups, image store, CRIU, network
+//! failpoint         fault injection for tests
+//! clock             a stopwatch for the steps of a migration
+//! telemetry         the agent's logging setup
 //! ```
 
 mod catalog;
 mod checkpoint;
 mod clock;
 mod contact;
-mod expected;
+mod dns;
+mod endpoints;
 mod failpoint;
 mod handle;
 mod images;
 mod instance;
 mod leader;
-mod life;
+mod lifecycle;
 mod machine;
-mod names;
+mod network_policy;
 mod node;
-mod places;
+mod pending_imports;
 mod probe;
-mod reach;
 mod receive;
 mod secrets;
 mod send;
@@ -71,21 +70,21 @@ mod volumes;
 use anyhow::{Context as _, Result};
 use catalog::Catalog;
 use checkpoint::Checkpoints;
-use contact::Contact;
+use contact::LeaderContact;
 use handle::NodeHandle;
 use images::Images;
-use leader::News;
-use life::Life;
+use leader::ReportSources;
+use lifecycle::Lifecycle;
 use machine::{Config, Machine};
-use node::{Node, Parts};
-use probe::{Examiner, Turns};
-use reach::Reach;
-use receive::Target;
-use send::Source;
+use network_policy::PolicyEnforcer;
+use node::{ActionContext, NodeActor};
+use probe::{ProbeLocks, Prober};
+use receive::MigrationTarget;
+use send::MigrationSource;
 use std::path::PathBuf;
 use std::sync::Arc;
 use transfer::Transfers;
-use volumes::Volumes;
+use volumes::VolumeService;
 
 /// The node agent of a Dray cluster.
 #[derive(Debug, clap::Parser)]
@@ -124,42 +123,48 @@ pub fn run(options: &Options) -> Result<()> {
 async fn serve(config: Config) -> Result<()> {
     let machine = Machine::open(config).await?;
     let (node, ends) = NodeHandle::new();
-    let contact = Arc::new(Contact::default());
+    let contact = Arc::new(LeaderContact::default());
     let transfers = Transfers::default();
     let images = Images::new(&machine, &node);
     let checkpoints = Checkpoints::open(&machine, &node)?;
-    let source = Source::new(&machine, &node, &checkpoints, &transfers);
+    let source = MigrationSource::new(&machine, &node, &checkpoints, &transfers);
     let catalog = Catalog::open(&machine);
-    let reach = Reach::new(&catalog);
-    let life = Life::new(&contact, &images, &source, &reach);
-    let target = Target::new(&life, &checkpoints, &transfers);
+    let reach = PolicyEnforcer::new(&catalog);
+    let lifecycle = Lifecycle::new(&contact, &images, &source, &reach);
+    let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
     tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
-    let turns = Turns::default();
-    let examiner = Examiner::new(&machine, &node, &turns);
-    let updating = life.secrets.clone().keep(node.clone());
-    let bounding = life::keep_bounded(life.clone());
-    let parts = Parts { source: source.clone(), life, target: target.clone(), turns: turns.clone() };
-    let task = Node::restore(parts, ends, &contact).await?;
-    checkpoint::find(&checkpoints).await?;
-    let volumes = Volumes::new(&machine, &node);
+    let probe_locks = ProbeLocks::default();
+    let prober = Prober::new(&machine, &node, &probe_locks);
+    let secret_updates = lifecycle.secrets.clone().run_updater(node.clone());
+    let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
+    let parts = ActionContext {
+        source: source.clone(),
+        lifecycle,
+        target: target.clone(),
+        probe_locks: probe_locks.clone(),
+    };
+    let task = NodeActor::restore(parts, ends, &contact).await?;
+    checkpoint::scan_store(&checkpoints).await?;
+    let volumes = VolumeService::new(&machine, &node);
     let usage = tokio::sync::watch::Sender::default();
-    let measuring = usage::keep(machine.clone(), node.clone(), usage.clone());
-    let news = News {
+    let measuring = usage::run_sampler(machine.clone(), node.clone(), usage.clone());
+    let report_sources = ReportSources {
         reports: task.reports(),
         images: images.watch(),
         checkpoints: checkpoints.watch(),
         transfers: transfers.watch(),
         discarded_volumes: volumes.discarded.subscribe(),
-        copied_volumes: volumes.copied.subscribe(),
+        replicated_volumes: volumes.replicated.subscribe(),
         disk_pressure: volumes.disk_pressure.subscribe(),
         usage,
     };
-    let follower = leader::Agent { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
-    let finding = places::keep(machine.clone(), node.clone(), catalog.clone());
-    let naming = names::keep(machine.clone(), node.clone(), catalog.clone());
-    let reaching = reach.keep(machine.clone(), node.clone());
-    let examining = probe::keep(examiner, task.runs());
-    let served = serve::Agent {
+    let follower =
+        leader::SessionContext { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
+    let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
+    let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
+    let policy_sync = reach.run(machine.clone(), node.clone());
+    let probes = probe::run_probes(prober, task.runs());
+    let served = serve::AgentService {
         machine,
         node,
         contact,
@@ -168,26 +173,26 @@ async fn serve(config: Config) -> Result<()> {
         volumes: volumes.clone(),
         source,
         target,
-        turns,
+        probe_locks,
     };
     tokio::select! {
         // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the
         // agent exits.
         ended = task.run() => ended,
-        ended = finding => ended,
-        ended = naming => ended,
-        ended = reaching => ended,
-        () = catalog.keep() => Ok(()),
+        ended = endpoint_resolver => ended,
+        ended = dns_server => ended,
+        ended = policy_sync => ended,
+        () = catalog.run_persist_loop() => Ok(()),
         ended = serve::serve(served) => ended,
-        () = leader::keep(follower.clone(), news) => Ok(()),
+        () = leader::run_sessions(follower.clone(), report_sources) => Ok(()),
         () = leader::extend_leases(follower) => Ok(()),
-        () = images::keep(images) => Ok(()),
-        () = examining => Ok(()),
-        () = bounding => Ok(()),
+        () = images::run_reconciler(images) => Ok(()),
+        () = probes => Ok(()),
+        () = limit_enforcer => Ok(()),
         () = measuring => Ok(()),
-        () = updating => Ok(()),
-        () = checkpoint::keep(checkpoints) => Ok(()),
-        () = volumes.keep() => Ok(()),
+        () = secret_updates => Ok(()),
+        () = checkpoint::sync_store(checkpoints) => Ok(()),
+        () = volumes.run() => Ok(()),
         ended = terminated() => ended,
     }
 }

@@ -2,27 +2,27 @@
 //! runtime, cgroups, image store, CRIU and network. State of ongoing operations is not kept here, but in the
 //! modules that perform them.
 
-mod about;
-mod bounds;
 mod config;
 mod criu;
 mod format;
 mod ids;
+mod limits;
+mod node_info;
 mod ports;
 
 pub(crate) use config::{Config, Encryption};
 
-use about::about;
 use anyhow::{Context as _, Result, anyhow};
-use bounds::Bounds;
 use container_checkpoint::criu::Criu;
 use container_image::ImageStore;
 use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
-use container_runtime::{CgroupRoot, Runtime, Version};
+use container_runtime::{CgroupRoot, CgroupVersion, Runtime};
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
-use dray_model::node::About;
-use dray_proto::tls::{Credentials, Files};
+use dray_model::node::NodeInfo;
+use dray_proto::tls::{CertificateFiles, Credentials};
+use limits::NodeLimits;
+use node_info::about;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use serde::{Deserialize, Serialize};
@@ -39,21 +39,21 @@ pub(crate) struct Machine(Arc<Facilities>);
 #[derive(Debug)]
 pub(crate) struct Facilities {
     pub(crate) config: Config,
-    pub(crate) about: About,
-    pub(crate) bounds: Bounds,
+    pub(crate) about: NodeInfo,
+    pub(crate) limits: NodeLimits,
     pub(crate) credentials: Credentials,
     pub(crate) runtime: Runtime,
     pub(crate) cgroups: CgroupRoot,
     pub(crate) images: ImageStore,
     /// `None` if no usable CRIU is installed, in which case tasks can't migrate to or from this node.
     pub(crate) criu: Option<Criu>,
-    network: OnceCell<(Place, NodeNetwork)>,
+    network: OnceCell<(NodeAddressing, NodeNetwork)>,
 }
 
 /// This node's addressing in the cluster's overlay network. The leader assigns it when the node first joins,
 /// and it never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct NodeAddressing {
     /// The cluster's address range.
     pub(crate) cidr: ClusterCidr,
     /// The node's own IP address within `cidr`.
@@ -81,7 +81,8 @@ impl Machine {
         // the mounts must propagate.
         share_mounts(&dir("volumes"))?;
         let (criu, version) = criu::find(&config.allow_untested_criu).unzip();
-        let cgroups = CgroupRoot::discover(&config.cgroup).context("failed to discover the cgroup hierarchies")?;
+        let cgroups =
+            CgroupRoot::discover(&config.cgroup).context("failed to discover the cgroup hierarchies")?;
         cgroups.ensure().context("failed to create the agent's cgroup")?;
         if let Err(error) = cgroups.cgroup().confine_devices() {
             tracing::warn!(
@@ -90,15 +91,19 @@ impl Machine {
             );
         }
         ids::ensure_unchanged(&config)?;
-        let bounds = Bounds::of(&config)?;
-        let files =
-            Files { ca: config.tls.ca.clone(), cert: config.tls.cert.clone(), key: config.tls.key.clone() };
-        let mut about = about(&config, &bounds, &version.unwrap_or_default(), layout(&cgroups))?;
+        let limits = NodeLimits::from_config(&config)?;
+        let files = CertificateFiles {
+            ca: config.tls.ca.clone(),
+            cert: config.tls.cert.clone(),
+            key: config.tls.key.clone(),
+        };
+        let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
         if is_encrypted {
             let encrypted = ensure_encryption(config.underlay_ip, config.vxlan.port).await;
-            about.capabilities.public_key = encrypted.context("failed to set up WireGuard encryption between nodes")?;
+            about.capabilities.public_key =
+                encrypted.context("failed to set up WireGuard encryption between nodes")?;
         }
         Ok(Machine(Arc::new(Facilities {
             about,
@@ -107,8 +112,8 @@ impl Machine {
             cgroups,
             images: ImageStore::open(dir("images"))
                 .context("failed to open the image store")?
-                .with_reserve(bounds.reserve.bytes),
-            bounds,
+                .with_reserve(limits.reserve.bytes),
+            limits,
             criu,
             network: OnceCell::default(),
             config,
@@ -117,7 +122,7 @@ impl Machine {
 
     /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if the
     /// addressing has changed.
-    pub(crate) async fn join(&self, place: Place) -> Result<()> {
+    pub(crate) async fn join(&self, place: NodeAddressing) -> Result<()> {
         let spec = NodeSpec {
             overlay: ipnet::Ipv4Net::new(place.overlay_ip, place.cidr.prefix_len())?,
             resolver: place.cidr.resolver(),
@@ -131,7 +136,8 @@ impl Machine {
             ids::check(self.config.first_id, place.cidr)?;
             anyhow::Ok((place, NodeNetwork::ensure(spec).await?))
         };
-        let (joined, _) = self.network.get_or_try_init(make).await.context("failed to set up the node's network")?;
+        let (joined, _) =
+            self.network.get_or_try_init(make).await.context("failed to set up the node's network")?;
         anyhow::ensure!(
             *joined == place,
             "the cluster assigned this node a different address: restart the agent"
@@ -158,7 +164,7 @@ impl Machine {
         base.context("the task's IP address is outside the cluster CIDR")
     }
 
-    fn joined(&self) -> Result<&(Place, NodeNetwork)> {
+    fn joined(&self) -> Result<&(NodeAddressing, NodeNetwork)> {
         self.network.get().context("this node has not joined its cluster yet")
     }
 
@@ -186,7 +192,8 @@ pub(crate) fn private_dir(path: &Path) -> Result<()> {
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
     std::fs::create_dir_all(path).with_context(|| format!("failed to create {}", path.display()))?;
     let mode = std::fs::Permissions::from_mode(mode);
-    std::fs::set_permissions(path, mode).with_context(|| format!("failed to set the mode of {}", path.display()))
+    std::fs::set_permissions(path, mode)
+        .with_context(|| format!("failed to set the mode of {}", path.display()))
 }
 
 /// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied from this
@@ -209,7 +216,7 @@ pub(crate) fn is_mount_point(dir: &Path) -> rustix::io::Result<bool> {
 /// The machine's cgroup layout: `v1`, `v2` or `hybrid`.
 fn layout(cgroups: &CgroupRoot) -> &'static str {
     let versions = cgroups.cgroup().hierarchies.iter().map(|hierarchy| hierarchy.version);
-    let (v1, v2): (Vec<_>, Vec<_>) = versions.partition(|version| *version == Version::V1);
+    let (v1, v2): (Vec<_>, Vec<_>) = versions.partition(|version| *version == CgroupVersion::V1);
     match (v1.is_empty(), v2.is_empty()) {
         (true, _) => "v2",
         (false, true) => "v1",

@@ -10,7 +10,7 @@ fn main() -> ExitCode {
     if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
         return code;
     }
-    container_runtime::share_heaps();
+    container_runtime::limit_malloc_arenas();
     telemetry::start();
     match run(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,

@@ -6,59 +6,63 @@
 //! from_checkpoint --^                                      '-> fetch: post-copy pages from the source
 //! ```
 
-mod arrive;
 mod budget;
 mod contents;
 mod fetch;
+mod from_checkpoint;
 mod inbox;
-mod lane;
-mod needs;
+mod memory_stream;
+mod migration;
 mod release;
+mod requirements;
 mod restore;
-mod revive;
 mod store;
 mod stream;
 mod unpack;
 
-pub(crate) use arrive::receive;
 pub(crate) use fetch::fetch;
-pub(crate) use lane::receive as receive_lane;
-pub(crate) use needs::{Lack, unmet};
+pub(crate) use from_checkpoint::restore_checkpoint;
+pub(crate) use memory_stream::receive as receive_memory_stream;
+pub(crate) use migration::receive;
 pub(crate) use release::release;
-pub(crate) use revive::revive;
+pub(crate) use requirements::{UnmetRequirement, check_requirements};
 
 use crate::checkpoint::Checkpoints;
 use crate::handle::NodeHandle;
-use crate::life::Life;
+use crate::lifecycle::Lifecycle;
 use crate::machine::Machine;
 use crate::transfer::Transfers;
-use budget::Budget;
-use store::Stores;
+use budget::MemoryBudget;
+use store::ActiveStores;
 
 /// Shared state of this node as a migration target. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Target {
+pub(crate) struct MigrationTarget {
     machine: Machine,
     node: NodeHandle,
-    life: Life,
+    lifecycle: Lifecycle,
     checkpoints: Checkpoints,
     transfers: Transfers,
     /// Divides this node's free memory among incoming tasks.
-    budget: Budget,
+    budget: MemoryBudget,
     /// The page stores that are currently receiving memory.
-    stores: Stores,
+    stores: ActiveStores,
 }
 
-impl Target {
-    pub(crate) fn new(life: &Life, checkpoints: &Checkpoints, transfers: &Transfers) -> Target {
-        Target {
-            machine: life.machine.clone(),
-            node: life.node.clone(),
-            life: life.clone(),
+impl MigrationTarget {
+    pub(crate) fn new(
+        lifecycle: &Lifecycle,
+        checkpoints: &Checkpoints,
+        transfers: &Transfers,
+    ) -> MigrationTarget {
+        MigrationTarget {
+            machine: lifecycle.machine.clone(),
+            node: lifecycle.node.clone(),
+            lifecycle: lifecycle.clone(),
             checkpoints: checkpoints.clone(),
             transfers: transfers.clone(),
-            budget: Budget::default(),
-            stores: Stores::default(),
+            budget: MemoryBudget::default(),
+            stores: ActiveStores::default(),
         }
     }
 }

@@ -7,51 +7,51 @@
 
 mod store;
 
-pub(crate) use store::Provided;
+pub(crate) use store::SecretMounts;
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use crate::volumes::is_carried;
+use crate::volumes::is_in_transfer;
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::secret::{OnChange, Source};
+use dray_model::secret::{OnChange, SecretRef};
 use dray_model::spec::Container;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::v1::node_secrets_client::NodeSecretsClient;
 use dray_proto::v1::{SecretContent, SecretSource};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use store::{Contents, Store};
+use store::{SecretStore, SecretValues};
 use tokio::time::timeout;
 
 /// Timeout for fetching a secret or config from one scheduler.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum interval between checks for outdated files with `onChange: update`.
-const UPDATE_PAUSE: Duration = Duration::from_secs(5);
+const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetches and stores the secrets and configs of this node's containers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Secrets {
     machine: Machine,
     /// The lock prevents an update from recreating files that were just removed.
-    store: Arc<Mutex<Store>>,
+    store: Arc<Mutex<SecretStore>>,
 }
 
 /// The fetched secret and config values for one container.
-pub(crate) struct Fetched {
+pub(crate) struct FetchedSecrets {
     instance: InstanceId,
     container: Container,
     /// The host UID of the container's root user.
     root_id: u32,
-    contents: Contents,
+    contents: SecretValues,
 }
 
 impl Secrets {
     pub(crate) fn new(machine: &Machine) -> Secrets {
-        let store = Store::new(machine.config.run_dir.join("secrets"));
+        let store = SecretStore::new(machine.config.run_dir.join("secrets"));
         Secrets { machine: machine.clone(), store: Arc::new(Mutex::new(store)) }
     }
 
@@ -62,17 +62,17 @@ impl Secrets {
         id: &InstanceId,
         task: &TaskAssignment,
         container: &Container,
-    ) -> Result<Fetched> {
-        let mut contents = Contents::new();
+    ) -> Result<FetchedSecrets> {
+        let mut contents = SecretValues::new();
         for source in container.sources() {
             let cached = self.store.lock().cached(id, container, source);
             let content = match cached {
                 Some(content) => content,
-                None => self.ask_any(source).await?,
+                None => self.fetch_from_any(source).await?,
             };
             contents.insert(source.clone(), content);
         }
-        Ok(Fetched {
+        Ok(FetchedSecrets {
             instance: id.clone(),
             container: container.clone(),
             root_id: self.machine.root_id(task.ip)?,
@@ -81,31 +81,31 @@ impl Secrets {
     }
 
     /// Writes the secret files and environment variables for a container that is being created.
-    pub(crate) fn provide(&self, fetched: &Fetched) -> Result<Provided> {
+    pub(crate) fn provide(&self, fetched: &FetchedSecrets) -> Result<SecretMounts> {
         if fetched.contents.is_empty() {
-            return Ok(Provided::default());
+            return Ok(SecretMounts::default());
         }
         self.store.lock().write(fetched).context("failed to write the container's secrets")
     }
 
     /// Removes all secret and config values of an instance.
-    pub(crate) fn forget(&self, id: &InstanceId) -> Result<()> {
+    pub(crate) fn remove(&self, id: &InstanceId) -> Result<()> {
         self.store.lock().remove(id).context("failed to remove the container's secrets")
     }
 
     /// Keeps files with `onChange: update` in sync with the assignment. Runs for the lifetime of the agent.
-    pub(crate) async fn keep(self, node: NodeHandle) {
+    pub(crate) async fn run_updater(self, node: NodeHandle) {
         let mut changes = node.watch_assignment();
         loop {
             let assignment = node.assignment();
             // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open files on
             // restore.
-            for task in assignment.tasks.values().filter(|task| !is_carried(&assignment, &task.task)) {
+            for task in assignment.tasks.values().filter(|task| !is_in_transfer(&assignment, &task.task)) {
                 if let Err(error) = self.update(task).await {
                     tracing::warn!(task = %task.task, "failed to update secret files: {error:#}");
                 }
             }
-            if let Ok(Err(_closed)) = timeout(UPDATE_PAUSE, changes.changed()).await {
+            if let Ok(Err(_closed)) = timeout(UPDATE_CHECK_INTERVAL, changes.changed()).await {
                 return;
             }
         }
@@ -130,15 +130,20 @@ impl Secrets {
 
     /// Fetches a value from all schedulers concurrently and takes the first success, so an unreachable
     /// scheduler doesn't delay a start.
-    async fn ask_any(&self, source: &Source) -> Result<SecretContent> {
-        let questions =
-            self.machine.config.schedulers.iter().map(|scheduler| Box::pin(self.ask(*scheduler, source)));
-        let answer = futures::future::select_ok(questions).await;
+    async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
+        let requests = self
+            .machine
+            .config
+            .schedulers
+            .iter()
+            .map(|scheduler| Box::pin(self.fetch_from(*scheduler, source)));
+        let answer = futures::future::select_ok(requests).await;
         Ok(answer.with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?.0)
     }
 
-    async fn ask(&self, scheduler: SocketAddr, source: &Source) -> Result<SecretContent> {
-        let channel = self.machine.credentials.channel_to(&scheduler.to_string(), Whom::AnyScheduler)?;
+    async fn fetch_from(&self, scheduler: SocketAddr, source: &SecretRef) -> Result<SecretContent> {
+        let channel =
+            self.machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
         let mut client = NodeSecretsClient::new(channel);
         let answer = timeout(FETCH_TIMEOUT, client.fetch(SecretSource::from(source.clone()))).await;
         let answer = answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;

@@ -7,80 +7,80 @@
 //!                                                                        '-> thaw
 //! ```
 
-mod books;
-mod carry;
+mod accounting;
 mod freeze;
 mod frozen;
-mod learnt;
+mod history;
 mod memory;
+mod migration;
 mod pages;
+mod parallel;
 mod precopy;
 mod progress;
-mod sending;
+mod stop_and_copy;
 mod stream;
-mod subject;
-mod take;
+mod task;
 mod thaw;
 mod throttle;
+mod to_checkpoint;
 mod trees;
 mod version;
 mod volumes;
-mod widening;
 
-pub(crate) use frozen::{kill, lend};
-pub(crate) use learnt::Known;
-pub(crate) use pages::lend as lend_pages;
-pub(crate) use sending::send;
-pub(crate) use subject::Subject;
-pub(crate) use take::take;
+pub(crate) use frozen::{kill, retain_frozen};
+pub(crate) use history::PastCosts;
+pub(crate) use migration::send;
+pub(crate) use pages::serve_pages as lend_pages;
+pub(crate) use task::DumpCandidate;
 pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};
+pub(crate) use to_checkpoint::take_checkpoint;
 pub(crate) use version::choose as choose_version;
 
 use crate::checkpoint::Checkpoints;
 use crate::handle::NodeHandle;
-use crate::instance::Registry;
+use crate::instance::InstanceMap;
 use crate::machine::Machine;
 use crate::transfer::{Pacer, Transfers};
 use dray_model::NodeName;
 use dray_model::ids::TaskId;
-use freeze::Frozen;
-use learnt::Learnt;
+use freeze::FrozenContainer;
+use history::MigrationHistory;
 
 /// Shared state of this node as a migration source. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Source {
+pub(crate) struct MigrationSource {
     pub(crate) machine: Machine,
     node: NodeHandle,
     checkpoints: Checkpoints,
     transfers: Transfers,
     /// Containers that are frozen for a migration or a checkpoint.
-    frozen: Registry<Frozen>,
-    learnt: Learnt,
+    frozen: InstanceMap<FrozenContainer>,
+    history: MigrationHistory,
     /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
 }
 
-impl Source {
+impl MigrationSource {
     pub(crate) fn new(
         machine: &Machine,
         node: &NodeHandle,
         checkpoints: &Checkpoints,
         transfers: &Transfers,
-    ) -> Source {
-        Source {
-            pacer: Pacer::of_node(machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0)),
+    ) -> MigrationSource {
+        MigrationSource {
+            pacer: Pacer::for_node(machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0)),
             machine: machine.clone(),
             node: node.clone(),
             checkpoints: checkpoints.clone(),
             transfers: transfers.clone(),
-            frozen: Registry::default(),
-            learnt: Learnt::default(),
+            frozen: InstanceMap::default(),
+            history: MigrationHistory::default(),
         }
     }
 
     /// Returns the costs that earlier migrations measured for a task and for the link to a node.
-    pub(crate) fn known(&self, task: &TaskId, node: &NodeName) -> Known {
-        self.learnt.of(task, node)
+    pub(crate) fn past_costs(&self, task: &TaskId, node: &NodeName) -> PastCosts {
+        self.history.costs(task, node)
     }
 }

@@ -2,7 +2,6 @@
 //! list every RPC and who may call it.
 
 mod checkpoint;
-mod chosen;
 mod containers;
 mod cost;
 mod exec;
@@ -13,19 +12,20 @@ mod node_images;
 mod offer;
 mod pipes;
 mod preflight;
+mod selected;
 mod threads;
 
 use crate::checkpoint::Checkpoints;
-use crate::contact::Contact;
+use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::images::Images;
-use crate::instance::Member;
-use crate::life;
+use crate::instance::InstanceContainer;
+use crate::lifecycle;
 use crate::machine::Machine;
-use crate::probe::Turns;
-use crate::receive::{self, Target};
-use crate::send::{self, Source};
-use crate::volumes::{self, Volumes};
+use crate::probe::ProbeLocks;
+use crate::receive::{self, MigrationTarget};
+use crate::send::{self, MigrationSource};
+use crate::volumes::{self, VolumeService};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
@@ -37,13 +37,13 @@ use dray_proto::v1::{
     CheckContainerRequest, CheckContainerResponse, ListeningPortsRequest, ListeningPortsResponse,
 };
 use dray_proto::v1::{
-    CheckpointChunk, ConnectionsRequest, ConnectionsResponse, ContactRequest, ContactResponse,
-    CopyVolumeRequest, CopyVolumeResponse, ExecRequest, ExecResponse, ExportVolumeRequest,
-    FetchCheckpointRequest, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
-    ImportCheckpointResponse, ImportImageRequest, ImportImageResponse, LogsRequest, LogsResponse,
-    MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest,
-    OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse, StoreVolumeRequest,
-    StoreVolumeResponse, TaskConnections, VolumeChunk,
+    CheckpointChunk, ConnectionsRequest, ConnectionsResponse, ContactRequest, ContactResponse, ExecRequest,
+    ExecResponse, ExportVolumeRequest, FetchCheckpointRequest, ForwardRequest, ForwardResponse,
+    ImportCheckpointRequest, ImportCheckpointResponse, ImportImageRequest, ImportImageResponse, LogsRequest,
+    LogsResponse, MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse,
+    OfferRequest, OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
+    ReplicateVolumeRequest, ReplicateVolumeResponse, StoreVolumeRequest, StoreVolumeResponse,
+    TaskConnections, VolumeChunk,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,34 +54,39 @@ use tonic::{Request, Response, Status, Streaming};
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of concurrent RPCs per connection. A scheduler multiplexes all users' log and exec streams
 /// over one connection.
-const CALLS_MAX: u32 = 2048;
+const MAX_CONCURRENT_STREAMS: u32 = 2048;
 
 /// Implements the agent's gRPC services. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Agent {
+pub(crate) struct AgentService {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    pub(crate) contact: Arc<Contact>,
+    pub(crate) contact: Arc<LeaderContact>,
     pub(crate) images: Images,
     pub(crate) checkpoints: Checkpoints,
-    pub(crate) volumes: Volumes,
-    pub(crate) source: Source,
-    pub(crate) target: Target,
-    pub(crate) turns: Turns,
+    pub(crate) volumes: VolumeService,
+    pub(crate) source: MigrationSource,
+    pub(crate) target: MigrationTarget,
+    pub(crate) probe_locks: ProbeLocks,
 }
 
 /// Runs the gRPC server for the lifetime of the agent.
-pub(crate) async fn serve(agent: Agent) -> Result<()> {
+pub(crate) async fn serve(agent: AgentService) -> Result<()> {
     let listen = agent.machine.config.listen;
-    let listener =
-        tokio::net::TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
-    let callers = agent.machine.credentials.incoming(listener).context("failed to configure TLS with the node's certificates")?;
+    let listener = tokio::net::TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("failed to listen on {listen}"))?;
+    let callers = agent
+        .machine
+        .credentials
+        .incoming(listener)
+        .context("failed to configure TLS with the node's certificates")?;
     let service = PeerServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     tonic::transport::Server::builder()
         .layer(tonic::service::InterceptorLayer::new(daemons_only))
-        .max_concurrent_streams(CALLS_MAX)
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .http2_keepalive_interval(Some(Duration::from_secs(3)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
         .initial_stream_window_size(8 << 20)
@@ -95,7 +100,7 @@ pub(crate) async fn serve(agent: Agent) -> Result<()> {
 }
 
 /// The response stream of a server-streaming RPC.
-type Answers<T> = ReceiverStream<Result<T, Status>>;
+type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 
 /// Rejects all callers except schedulers and agents, before the request body is read.
 fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
@@ -106,7 +111,7 @@ fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
 }
 
 /// Fails unless the caller is a scheduler.
-fn scheduler<T>(request: &Request<T>) -> Result<(), Status> {
+fn require_scheduler<T>(request: &Request<T>) -> Result<(), Status> {
     match Caller::of_request(request)? {
         Caller::Scheduler(_) => Ok(()),
         other @ (Caller::Node(_) | Caller::User(_)) => Err(refuse(&other)),
@@ -114,7 +119,7 @@ fn scheduler<T>(request: &Request<T>) -> Result<(), Status> {
 }
 
 /// Returns the calling node's name. Fails unless the caller is a node agent.
-fn node<T>(request: &Request<T>) -> Result<NodeName, Status> {
+fn require_node<T>(request: &Request<T>) -> Result<NodeName, Status> {
     match Caller::of_request(request)? {
         Caller::Node(name) => Ok(name),
         other @ (Caller::Scheduler(_) | Caller::User(_)) => Err(refuse(&other)),
@@ -126,44 +131,46 @@ fn refuse(caller: &Caller) -> Status {
 }
 
 /// Converts an agent error to a gRPC `Internal` status.
-fn failed(error: &anyhow::Error) -> Status {
+fn internal_error(error: &anyhow::Error) -> Status {
     Status::internal(format!("{error:#}"))
 }
 
 #[tonic::async_trait]
-impl Peer for Agent {
-    type MigrateStream = Answers<MigrateResponse>;
-    type MigrateLaneStream = Answers<MigrateResponse>;
-    type PagesStream = Answers<PagesResponse>;
-    type FetchCheckpointStream = Answers<CheckpointChunk>;
-    type ExportCheckpointStream = Answers<CheckpointChunk>;
-    type CopyVolumeStream = Answers<CopyVolumeResponse>;
-    type ExportVolumeStream = Answers<VolumeChunk>;
-    type LogsStream = Answers<LogsResponse>;
-    type ExecStream = Answers<ExecResponse>;
-    type ForwardStream = Answers<ForwardResponse>;
+impl Peer for AgentService {
+    type MigrateStream = ResponseStream<MigrateResponse>;
+    type MigrateMemoryStream = ResponseStream<MigrateResponse>;
+    type PagesStream = ResponseStream<PagesResponse>;
+    type FetchCheckpointStream = ResponseStream<CheckpointChunk>;
+    type ExportCheckpointStream = ResponseStream<CheckpointChunk>;
+    type ReplicateVolumeStream = ResponseStream<ReplicateVolumeResponse>;
+    type ExportVolumeStream = ResponseStream<VolumeChunk>;
+    type LogsStream = ResponseStream<LogsResponse>;
+    type ExecStream = ResponseStream<ExecResponse>;
+    type ForwardStream = ResponseStream<ForwardResponse>;
 
     async fn migrate(
         &self,
         request: Request<Streaming<MigrateRequest>>,
     ) -> Result<Response<Self::MigrateStream>, Status> {
-        let source = node(&request)?;
+        let source = require_node(&request)?;
         receive::receive(self.target.clone(), source, request.into_inner()).await.map(Response::new)
     }
 
-    async fn migrate_lane(
+    async fn migrate_memory(
         &self,
         request: Request<Streaming<MigrateRequest>>,
-    ) -> Result<Response<Self::MigrateLaneStream>, Status> {
-        let source = node(&request)?;
-        receive::receive_lane(self.target.clone(), source, request.into_inner()).await.map(Response::new)
+    ) -> Result<Response<Self::MigrateMemoryStream>, Status> {
+        let source = require_node(&request)?;
+        receive::receive_memory_stream(self.target.clone(), source, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn pages(
         &self,
         request: Request<Streaming<PagesRequest>>,
     ) -> Result<Response<Self::PagesStream>, Status> {
-        let target = node(&request)?;
+        let target = require_node(&request)?;
         send::lend_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
     }
 
@@ -171,7 +178,7 @@ impl Peer for Agent {
         &self,
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<ImportImageResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         image::import(&self.images, request.into_inner()).await.map(Response::new)
     }
 
@@ -179,7 +186,7 @@ impl Peer for Agent {
         &self,
         request: Request<FetchCheckpointRequest>,
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
-        let reader = node(&request)?;
+        let reader = require_node(&request)?;
         checkpoint::fetch(&self.checkpoints, &reader, request.get_ref()).map(Response::new)
     }
 
@@ -187,7 +194,7 @@ impl Peer for Agent {
         &self,
         request: Request<FetchCheckpointRequest>,
     ) -> Result<Response<Self::ExportCheckpointStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         checkpoint::export(&self.checkpoints, request.get_ref()).await.map(Response::new)
     }
 
@@ -195,15 +202,15 @@ impl Peer for Agent {
         &self,
         request: Request<Streaming<ImportCheckpointRequest>>,
     ) -> Result<Response<ImportCheckpointResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         checkpoint::import(&self.checkpoints, request.into_inner()).await.map(Response::new)
     }
 
-    async fn copy_volume(
+    async fn replicate_volume(
         &self,
-        request: Request<Streaming<CopyVolumeRequest>>,
-    ) -> Result<Response<Self::CopyVolumeStream>, Status> {
-        let source = node(&request)?;
+        request: Request<Streaming<ReplicateVolumeRequest>>,
+    ) -> Result<Response<Self::ReplicateVolumeStream>, Status> {
+        let source = require_node(&request)?;
         volumes::receive(self.volumes.clone(), source, request.into_inner()).await.map(Response::new)
     }
 
@@ -211,9 +218,13 @@ impl Peer for Agent {
         &self,
         request: Request<ExportVolumeRequest>,
     ) -> Result<Response<Self::ExportVolumeStream>, Status> {
-        scheduler(&request)?;
-        let dirs = request.into_inner().dirs.into_iter().map(|(name, dir)| Ok((name, volumes::named(&dir)?)));
-        let dirs = dirs.collect::<Result<_>>().map_err(|error| failed(&error))?;
+        require_scheduler(&request)?;
+        let dirs = request
+            .into_inner()
+            .dirs
+            .into_iter()
+            .map(|(name, dir)| Ok((name, volumes::parse_volume_dir(&dir)?)));
+        let dirs = dirs.collect::<Result<_>>().map_err(|error| internal_error(&error))?;
         Ok(Response::new(volumes::export(self.volumes.clone(), dirs)))
     }
 
@@ -221,22 +232,22 @@ impl Peer for Agent {
         &self,
         request: Request<MeasureVolumesRequest>,
     ) -> Result<Response<MeasureVolumesResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         let dirs = request.into_inner().dirs;
         let measured = self.machine.blocking(move |machine| Ok(volumes::measure(machine, dirs))).await;
-        measured.map(Response::new).map_err(|error| failed(&error))
+        measured.map(Response::new).map_err(|error| internal_error(&error))
     }
 
     async fn import_volume(
         &self,
         request: Request<Streaming<StoreVolumeRequest>>,
     ) -> Result<Response<StoreVolumeResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         volumes::import(&self.volumes, request.into_inner()).await.map(Response::new)
     }
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         logs::logs(self.clone(), request.into_inner()).await.map(Response::new)
     }
 
@@ -244,7 +255,7 @@ impl Peer for Agent {
         &self,
         request: Request<Streaming<ExecRequest>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         exec::exec(self.clone(), request.into_inner()).await.map(Response::new)
     }
 
@@ -252,7 +263,7 @@ impl Peer for Agent {
         &self,
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         forward::forward(self, request.into_inner()).await.map(Response::new)
     }
 
@@ -260,33 +271,34 @@ impl Peer for Agent {
         &self,
         request: Request<PreflightRequest>,
     ) -> Result<Response<PreflightResponse>, Status> {
-        scheduler(&request)?;
-        preflight::preflight(&self.source, &self.turns, request.into_inner()).await.map(Response::new)
+        require_scheduler(&request)?;
+        preflight::preflight(&self.source, &self.probe_locks, request.into_inner()).await.map(Response::new)
     }
 
     async fn offer(&self, request: Request<OfferRequest>) -> Result<Response<OfferResponse>, Status> {
-        node(&request)?;
-        offer::answer(&self.machine, request.into_inner()).await.map(Response::new)
+        require_node(&request)?;
+        offer::handle_offer(&self.machine, request.into_inner()).await.map(Response::new)
     }
 
     async fn check_container(
         &self,
         request: Request<CheckContainerRequest>,
     ) -> Result<Response<CheckContainerResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         let CheckContainerRequest { container, digest } = request.into_inner();
         let container = container.unwrap_or_default().try_into()?;
-        let found = self.machine.blocking(move |machine| life::check(machine, &container, &digest)).await;
-        found.map(Response::new).map_err(|error| failed(&error))
+        let found =
+            self.machine.blocking(move |machine| lifecycle::check(machine, &container, &digest)).await;
+        found.map(Response::new).map_err(|error| internal_error(&error))
     }
 
     async fn connections(
         &self,
         request: Request<ConnectionsRequest>,
     ) -> Result<Response<ConnectionsResponse>, Status> {
-        scheduler(&request)?;
-        let passing = self.machine.blocking(|machine| Ok(machine.network()?.passing()?)).await;
-        let passing = passing.map_err(|error| failed(&error))?.into_iter();
+        require_scheduler(&request)?;
+        let passing = self.machine.blocking(|machine| Ok(machine.network()?.count_nat_flows()?)).await;
+        let passing = passing.map_err(|error| internal_error(&error))?.into_iter();
         let tasks = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
         Ok(Response::new(ConnectionsResponse { tasks }))
     }
@@ -295,25 +307,25 @@ impl Peer for Agent {
         &self,
         request: Request<ListeningPortsRequest>,
     ) -> Result<Response<ListeningPortsResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         self.machine
             .blocking(Machine::listening_ports)
             .await
             .map(Response::new)
-            .map_err(|error| failed(&error))
+            .map_err(|error| internal_error(&error))
     }
 
     async fn contact(&self, request: Request<ContactRequest>) -> Result<Response<ContactResponse>, Status> {
-        node(&request)?;
+        require_node(&request)?;
         Ok(Response::new(ContactResponse { age_ms: self.contact.age_ms() }))
     }
 }
 
 /// Looks up an instance's container by name. An empty name selects the main container.
-fn member(agent: &Agent, id: &InstanceId, name: &str) -> Result<Member, Status> {
+fn find_container(agent: &AgentService, id: &InstanceId, name: &str) -> Result<InstanceContainer, Status> {
     if name.is_empty() {
-        return Ok(Member::main(id));
+        return Ok(InstanceContainer::main(id));
     }
-    let found = agent.node.task(id).and_then(|task| Member::named(id, &task, name));
+    let found = agent.node.task(id).and_then(|task| InstanceContainer::named(id, &task, name));
     found.map(|(member, _)| member).map_err(|error| Status::not_found(format!("{error:#}")))
 }

@@ -8,32 +8,35 @@
 //! ```
 //!
 //! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow target
-//! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`QUEUE_ITEMS`] +
-//! [`MESSAGES`] chunks (36 MiB) per connection. A target buffers at most [`STORE_ITEMS`] chunks, plus
-//! [`ARCHIVE_ITEMS`] per open archive, plus the stream's window.
+//! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`ENCODER_QUEUE_CAPACITY`] +
+//! [`STREAM_QUEUE_CAPACITY`] chunks (36 MiB) per connection. A target buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus
+//! [`ARCHIVE_QUEUE_CAPACITY`] per open archive, plus the stream's window.
 
 mod archive;
 mod coding;
 mod outbox;
 mod progress;
 
-pub(crate) use archive::{Archive, ArchiveWriter, CompanionNote, NOTE, Note, Part, Reader, TreeChecksums};
+pub(crate) use archive::{
+    Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, SidecarMetadata, TaskMetadata,
+    TreeChecksums,
+};
 pub(crate) use coding::{Pages, decode, encode, ranges, runs};
-pub(crate) use outbox::{Item, Outbox, Pacer, payload};
-pub(crate) use progress::{Transfers, Watched};
+pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
+pub(crate) use progress::{LiveProgress, Transfers};
 
-use agent_core::versions::{TRANSFER_PROTOCOL, Versions};
+use agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 
 /// Maximum payload size of one message, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Capacity of the encoder's input queue, in items.
-pub(crate) const QUEUE_ITEMS: usize = 32;
+pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 32;
 /// Capacity of the queue between the encoder and the stream, in messages.
-pub(crate) const MESSAGES: usize = 4;
+pub(crate) const STREAM_QUEUE_CAPACITY: usize = 4;
 /// Capacity of the page store thread's queue, in messages.
-pub(crate) const STORE_ITEMS: usize = 8;
+pub(crate) const STORE_QUEUE_CAPACITY: usize = 8;
 /// Capacity of an archive writer thread's queue, in chunks.
-pub(crate) const ARCHIVE_ITEMS: usize = 8;
+pub(crate) const ARCHIVE_QUEUE_CAPACITY: usize = 8;
 
 /// Number of low bits of a process number that hold the PID within the container. Kernel PIDs have at most 22
 /// bits.
@@ -51,6 +54,6 @@ pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
 }
 
 /// Returns the range of transfer protocol versions that this agent supports.
-pub(crate) fn versions() -> Versions {
-    Versions { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
+pub(crate) fn versions() -> VersionRange {
+    VersionRange { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
 }

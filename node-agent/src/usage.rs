@@ -4,10 +4,10 @@
 //! The agent also keeps each task's usage history, solely so that it can hand it to a new leader.
 
 use crate::handle::NodeHandle;
-use crate::instance::{Member, runtime_id};
+use crate::instance::{InstanceContainer, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::Usage;
+use container_runtime::CgroupUsage;
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 /// Sampling interval while memory usage is high or new tasks have just started.
 const FAST_INTERVAL_MS: u64 = 2_000;
 /// Share of the node's memory, in percent, above which usage is sampled at the fast interval.
-const FILLING_PERCENT: u64 = 60;
+const HIGH_MEMORY_PERCENT: u64 = 60;
 /// Share of its CPU limit, in percent, from which a container counts as running at its limit.
 const AT_LIMIT_PERCENT: u64 = 90;
 
@@ -29,14 +29,18 @@ const AT_LIMIT_PERCENT: u64 = 90;
 struct Counters {
     at_ms: u64,
     /// For each assigned instance, the usage and CPU limit of its running containers, by container number.
-    tasks: BTreeMap<InstanceId, BTreeMap<u32, (Usage, Option<u64>)>>,
+    tasks: BTreeMap<InstanceId, BTreeMap<u32, (CgroupUsage, Option<u64>)>>,
     /// The machine's idle CPU ticks and total CPU ticks.
     ticks: (u64, u64),
     available_bytes: u64,
 }
 
 /// Samples resource usage into `histories` for the lifetime of the agent.
-pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::Sender<UsageHistories>) {
+pub(crate) async fn run_sampler(
+    machine: Machine,
+    node: NodeHandle,
+    histories: watch::Sender<UsageHistories>,
+) {
     let (mut before, mut has_new_tasks) = (Counters::default(), true);
     loop {
         let assignment = node.assignment();
@@ -45,7 +49,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::S
             || !is_known
             || boot_ms() + FAST_INTERVAL_MS / 2 >= before.at_ms + REPORT_INTERVAL_MS;
         let sample = move |machine: &Machine| {
-            (is_due || is_filling(machine)).then(|| read(machine, &assignment)).transpose()
+            (is_due || is_memory_high(machine)).then(|| read(machine, &assignment)).transpose()
         };
         match machine.blocking(sample).await {
             Ok(Some(now)) => {
@@ -80,8 +84,8 @@ pub(crate) fn adopt(histories: &watch::Sender<UsageHistories>, arrived: UsageHis
     });
 }
 
-fn is_filling(machine: &Machine) -> bool {
-    let threshold = machine.about.capacity.memory_bytes / 100 * FILLING_PERCENT;
+fn is_memory_high(machine: &Machine) -> bool {
+    let threshold = machine.about.capacity.memory_bytes / 100 * HIGH_MEMORY_PERCENT;
     machine.cgroups.cgroup().usage().is_ok_and(|all| all.unreclaimable_bytes > threshold)
 }
 
@@ -89,11 +93,16 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
     for task in assignment.tasks.values() {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        let running = Member::containers(&id, task).into_iter().filter_map(|(member, container)| {
-            let usage =
-                machine.cgroups.instance(&runtime_id(&member)).usage().ok().filter(|usage| usage.pids > 0)?;
-            Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
-        });
+        let running =
+            InstanceContainer::containers(&id, task).into_iter().filter_map(|(member, container)| {
+                let usage = machine
+                    .cgroups
+                    .instance(&runtime_id(&member))
+                    .usage()
+                    .ok()
+                    .filter(|usage| usage.pids > 0)?;
+                Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
+            });
         let running = running.collect();
         tasks.insert(id, running);
     }
@@ -103,7 +112,8 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         + cpu.nice
         + cpu.system
         + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>();
-    let available_bytes = Meminfo::current().context("failed to read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
+    let available_bytes =
+        Meminfo::current().context("failed to read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
     Ok(Counters { at_ms: boot_ms(), tasks, ticks: (idle, idle + busy), available_bytes })
 }
 
@@ -121,7 +131,7 @@ fn record(
             pairs.map(|(earlier, (later, limit))| rates(earlier, later, *limit, now.at_ms - before.at_ms));
         // A restarting task keeps its history and counts as using nothing in the meantime.
         let used =
-            each.reduce(together).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
+            each.reduce(combine).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
         usage.tasks.extend(used.map(|used| (id.task.clone(), used)));
     }
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose memory
@@ -130,14 +140,14 @@ fn record(
     let is_complete =
         now.tasks.iter().all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
     let held = histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
-    usage.other = held.unwrap_or_else(|| other(machine, usage.total(), before, now));
+    usage.other = held.unwrap_or_else(|| non_task_usage(machine, usage.total(), before, now));
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
 /// Usage by processes other than tasks. Zero for resources set in `[capacity]`, where the operator has
 /// reserved the rest of the machine for them.
-fn other(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
+fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
     let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
     let (idle, all) =
         (now.ticks.0.saturating_sub(before.ticks.0), now.ticks.1.saturating_sub(before.ticks.1));
@@ -151,7 +161,7 @@ fn other(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters)
 
 /// Computes one container's usage between two samples. Microseconds per millisecond give millicores or
 /// permille.
-fn rates(before: &Usage, now: &Usage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
+fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
     let share = |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
     let (cpu_millis, pressures) = (rate(before.cpu_us, now.cpu_us), before.pressure.zip(now.pressure));
@@ -167,7 +177,7 @@ fn rates(before: &Usage, now: &Usage, limit_millis: Option<u64>, elapsed_ms: u64
 
 /// Combines the usage of two containers of a task. CPU pressure and the at-limit flag come from the busier
 /// one.
-fn together(one: TaskUsage, other: TaskUsage) -> TaskUsage {
+fn combine(one: TaskUsage, other: TaskUsage) -> TaskUsage {
     TaskUsage {
         cpu_millis: one.cpu_millis + other.cpu_millis,
         memory_pressure_permille: one.memory_pressure_permille.max(other.memory_pressure_permille),

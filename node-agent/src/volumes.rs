@@ -16,7 +16,7 @@ mod usage;
 use crate::handle::NodeHandle;
 use crate::instance::{sweep_imports, volume_home};
 use crate::machine::Machine;
-use dray_model::assignment::{Assignment, Duty, ReplicationOutcome};
+use dray_model::assignment::{Assignment, CheckpointAction, ReplicationOutcome};
 use dray_model::{TaskId, VolumeDir};
 use snapshot::SnapshotInput;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,57 +24,58 @@ use tokio::sync::watch;
 
 /// Shared state for this node's volume deletion, replication and export. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Volumes {
+pub(crate) struct VolumeService {
     machine: Machine,
     node: NodeHandle,
     /// Volumes that the assignment marks for deletion and that no longer exist on this node.
     pub(crate) discarded: watch::Sender<BTreeSet<VolumeDir>>,
     /// The latest snapshot of each replica stored on this node, and the error for each remote replica that it
     /// fails to update.
-    pub(crate) copied: watch::Sender<BTreeMap<VolumeDir, ReplicationOutcome>>,
+    pub(crate) replicated: watch::Sender<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the disk is nearly full. `None` until first measured.
     pub(crate) disk_pressure: watch::Sender<Option<bool>>,
 }
 
-impl Volumes {
-    pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> Volumes {
+impl VolumeService {
+    pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> VolumeService {
         let (machine, node) = (machine.clone(), node.clone());
-        let (discarded, copied, disk_pressure) = Default::default();
-        Volumes { machine, node, discarded, copied, disk_pressure }
+        let (discarded, replicated, disk_pressure) = Default::default();
+        VolumeService { machine, node, discarded, replicated, disk_pressure }
     }
 
     /// Deletes and replicates volumes as assigned, and monitors disk pressure. Runs until the agent exits.
-    pub(crate) async fn keep(&self) {
+    pub(crate) async fn run(&self) {
         if let Err(error) = self.machine.blocking(sweep_imports).await {
             tracing::warn!("failed to remove interrupted imports: {error:#}");
         }
-        tokio::join!(discard::keep(self), send::keep(self), usage::watch_pressure(self));
+        tokio::join!(discard::run(self), send::run(self), usage::watch_pressure(self));
     }
 }
 
-pub(crate) use export::{export, import, named};
+pub(crate) use export::{export, import, parse_volume_dir};
 pub(crate) use receive::receive;
 pub(crate) use usage::measure;
 
 /// Returns whether a task is being migrated or checkpointed.
-pub(crate) fn is_carried(assignment: &Assignment, task: &TaskId) -> bool {
-    let takes = |duty: &Duty| matches!(duty, Duty::Take { .. });
+pub(crate) fn is_in_transfer(assignment: &Assignment, task: &TaskId) -> bool {
+    let takes =
+        |volume_assignment: &CheckpointAction| matches!(volume_assignment, CheckpointAction::Take { .. });
     assignment.migrations.values().any(|migration| migration.task.task == *task)
-        || assignment.checkpoints.values().any(|c| c.subject.task == *task && takes(&c.duty))
+        || assignment.checkpoints.values().any(|c| c.subject.task == *task && takes(&c.action))
 }
 
 /// Returns whether the volume's task is being migrated or checkpointed, which freezes its volumes.
-fn is_moving(volumes: &Volumes, dir: &VolumeDir) -> bool {
+fn is_volume_in_transfer(volumes: &VolumeService, dir: &VolumeDir) -> bool {
     let assignment = volumes.node.assignment();
     let mut tasks = assignment.tasks.values();
     let task = tasks.find(|task| task.volumes.iter().any(|volume| volume.dir == *dir));
-    task.is_some_and(|task| is_carried(&assignment, &task.task))
+    task.is_some_and(|task| is_in_transfer(&assignment, &task.task))
 }
 
 /// Prepares a local volume for a snapshot, tracking its writes if it is mounted.
-fn snapshot_input(volumes: &Volumes, dir: &VolumeDir, sums: Vec<u64>) -> anyhow::Result<SnapshotInput> {
+fn snapshot_input(volumes: &VolumeService, dir: &VolumeDir, sums: Vec<u64>) -> anyhow::Result<SnapshotInput> {
     let home = volume_home(&volumes.machine, dir);
     home.finish_replication()?;
     let source = home.is_mounted().then(|| home.track(&volumes.node)).transpose()?.map(Box::new);
-    Ok(SnapshotInput { image: home.image(), files: home.files(), sums, source })
+    Ok(SnapshotInput { image: home.image(), files: home.mount_point(), sums, source })
 }

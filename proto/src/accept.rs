@@ -1,6 +1,6 @@
 //! Accepts mutual TLS connections, and routes each one by the identity in its client certificate.
 
-use crate::connect::{ChannelError, Parsed};
+use crate::connect::{ChannelError, ParsedCredentials};
 use crate::tls::{Credentials, Peer};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Delay after an accept error that an immediate retry won't fix, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of pending handshakes per source IP. A new one evicts the oldest from that IP, because a
@@ -29,15 +29,15 @@ pub const HANDSHAKES_PER_ADDRESS: usize = 256;
 const HANDSHAKES_MAX: usize = 8192;
 
 /// A connection from a client whose certificate was signed by the cluster CA.
-pub type Accepted = io::Result<TlsStream<TcpStream>>;
+pub type AcceptedConnection = io::Result<TlsStream<TcpStream>>;
 
 /// The queues for accepted connections, which keep schedulers separate from all other clients.
 #[derive(Debug, Clone)]
-pub struct Doors {
+pub struct AcceptQueues {
     /// Receives connections from schedulers.
-    pub schedulers: mpsc::Sender<Accepted>,
+    pub schedulers: mpsc::Sender<AcceptedConnection>,
     /// Receives connections from nodes and users.
-    pub others: mpsc::Sender<Accepted>,
+    pub others: mpsc::Sender<AcceptedConnection>,
 }
 
 impl Credentials {
@@ -48,17 +48,19 @@ impl Credentials {
     pub fn accept(
         &self,
         listener: TcpListener,
-        doors: Doors,
+        queues: AcceptQueues,
     ) -> Result<impl Future<Output = ()> + Send + use<>, ChannelError> {
         let tls = TlsAcceptor::from(Arc::new(self.rustls_server()?));
         Ok(async move {
             let mut handshakes = Handshakes::default();
             loop {
                 match listener.accept().await {
-                    Ok((tcp, from)) => handshakes.begin(from.ip(), let_in(tcp, tls.clone(), doors.clone())),
+                    Ok((tcp, from)) => {
+                        handshakes.spawn(from.ip(), handshake_and_dispatch(tcp, tls.clone(), queues.clone()))
+                    }
                     Err(error) => {
                         tracing::warn!("failed to accept a connection: {error}");
-                        sleep(PAUSE).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
@@ -69,14 +71,17 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the certificates are malformed.
-    pub fn incoming(&self, listener: TcpListener) -> Result<ReceiverStream<Accepted>, ChannelError> {
-        let (door, callers) = mpsc::channel(1);
-        tokio::spawn(self.accept(listener, Doors { schedulers: door.clone(), others: door })?);
-        Ok(ReceiverStream::new(callers))
+    pub fn incoming(
+        &self,
+        listener: TcpListener,
+    ) -> Result<ReceiverStream<AcceptedConnection>, ChannelError> {
+        let (queue, connections) = mpsc::channel(1);
+        tokio::spawn(self.accept(listener, AcceptQueues { schedulers: queue.clone(), others: queue })?);
+        Ok(ReceiverStream::new(connections))
     }
 
     fn rustls_server(&self) -> Result<ServerConfig, ChannelError> {
-        let Parsed { roots, chain, key } = self.parse()?;
+        let ParsedCredentials { roots, chain, key } = self.parse()?;
         let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build();
         let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
         let builder = ServerConfig::builder().with_client_cert_verifier(verifier);
@@ -93,7 +98,7 @@ struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
 impl Handshakes {
     /// Spawns a handshake, and evicts the oldest one if a limit is reached. Evicting a handshake closes its
     /// connection.
-    fn begin(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
         self.0.retain(|(_, task)| !task.is_finished());
         let same = |(address, _): &(IpAddr, _)| *address == from;
         let oldest = if self.0.iter().filter(|caller| same(caller)).count() >= HANDSHAKES_PER_ADDRESS {
@@ -110,28 +115,28 @@ impl Handshakes {
 }
 
 /// Performs the TLS handshake, and queues the connection if the client belongs to the cluster.
-async fn let_in(tcp: TcpStream, tls: TlsAcceptor, doors: Doors) {
-    let shaken = async {
+async fn handshake_and_dispatch(tcp: TcpStream, tls: TlsAcceptor, queues: AcceptQueues) {
+    let handshake = async {
         tcp.set_nodelay(true)?;
         tls.accept(tcp).await
     };
-    match timeout(HANDSHAKE_TIMEOUT, shaken).await {
-        Ok(Ok(stream)) => doors.open(stream).await,
+    match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(Ok(stream)) => queues.dispatch(stream).await,
         Ok(Err(error)) => tracing::debug!("TLS handshake failed: {error}"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
 
-impl Doors {
-    async fn open(&self, stream: TlsStream<TcpStream>) {
+impl AcceptQueues {
+    async fn dispatch(&self, stream: TlsStream<TcpStream>) {
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let is_scheduler = matches!(
             certificates.first().map(|leaf| Peer::of_certificate(leaf)),
             Some(Ok(Peer::Scheduler(_)))
         );
-        let door = if is_scheduler { &self.schedulers } else { &self.others };
+        let queue = if is_scheduler { &self.schedulers } else { &self.others };
         // The receiver is gone only while the process shuts down.
-        let _ = door.send(Ok(stream)).await;
+        let _ = queue.send(Ok(stream)).await;
     }
 }
 
@@ -140,16 +145,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn silent_callers_are_bounded_and_lock_nobody_out() {
+    async fn pending_handshakes_evict_oldest() {
         let mut handshakes = Handshakes::default();
         let (connection, closed) = tokio::sync::oneshot::channel::<()>();
-        handshakes.begin([127, 0, 0, 0].into(), async move {
+        handshakes.spawn([127, 0, 0, 0].into(), async move {
             let _open = connection;
             std::future::pending().await
         });
         let mut flood = |host: u8| {
             let from = IpAddr::from([127, 0, 0, host]);
-            (0..=HANDSHAKES_PER_ADDRESS).for_each(|_| handshakes.begin(from, std::future::pending()));
+            (0..=HANDSHAKES_PER_ADDRESS).for_each(|_| handshakes.spawn(from, std::future::pending()));
             (handshakes.0.len(), handshakes.0.back().unwrap().0 == from)
         };
         assert_eq!(flood(0), (HANDSHAKES_PER_ADDRESS, true));

@@ -28,14 +28,14 @@ pub struct Authority {
 
 /// The subject of a certificate to be issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct CertificateSubject {
     /// The identity that the certificate asserts.
     pub peer: Peer,
     /// The IPs on which the subject serves. Empty for a client.
     pub addresses: Vec<IpAddr>,
 }
 
-impl Holder {
+impl CertificateSubject {
     /// The certificate's common name: `scheduler-1`, a node name or a user name.
     fn name(&self) -> String {
         match &self.peer {
@@ -45,7 +45,7 @@ impl Holder {
         }
     }
 
-    fn serves(&self) -> bool {
+    fn is_server(&self) -> bool {
         match self.peer {
             Peer::Scheduler(_) | Peer::Node(_) => true,
             Peer::User(_) => false,
@@ -54,7 +54,7 @@ impl Holder {
 
     fn alternative_names(&self) -> Result<Vec<SanType>, rcgen::Error> {
         let mut names = vec![SanType::URI(self.peer.to_string().try_into()?)];
-        if self.serves() {
+        if self.is_server() {
             names.push(SanType::DnsName(SERVER_NAME.try_into()?));
             names.push(SanType::DnsName(self.name().try_into()?));
         }
@@ -135,7 +135,7 @@ impl Authority {
 
     /// Issues a certificate, and writes `ca.pem`, `cert.pem` and `key.pem` to `dir`, which must not have a
     /// certificate yet. A scheduler also gets [`SECRETS_KEY_FILE`].
-    pub fn issue(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
+    pub fn issue(&self, holder: &CertificateSubject, dir: &Path) -> Result<(), AuthorityError> {
         if dir.join("cert.pem").exists() {
             return Err(AuthorityError::Exists(dir.to_owned()));
         }
@@ -148,7 +148,7 @@ impl Authority {
     }
 
     /// Issues a certificate and its private key without writing them to disk.
-    pub fn credentials(&self, holder: &Holder) -> Result<Credentials, AuthorityError> {
+    pub fn credentials(&self, holder: &CertificateSubject) -> Result<Credentials, AuthorityError> {
         let failed = |cause| AuthorityError::Sign { name: holder.name(), cause };
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = valid_params(&holder.name());
@@ -165,7 +165,7 @@ impl Authority {
     }
 
     /// Like [`Authority::issue`], but keeps an existing certificate instead of failing.
-    pub fn ensure_issued(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
+    pub fn ensure_issued(&self, holder: &CertificateSubject, dir: &Path) -> Result<(), AuthorityError> {
         match self.issue(holder, dir) {
             Err(AuthorityError::Exists(_)) => self.share_secrets_key(holder, dir),
             issued => issued,
@@ -188,7 +188,7 @@ impl Authority {
         read(&file)
     }
 
-    fn share_secrets_key(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
+    fn share_secrets_key(&self, holder: &CertificateSubject, dir: &Path) -> Result<(), AuthorityError> {
         let file = dir.join(SECRETS_KEY_FILE);
         if !matches!(holder.peer, Peer::Scheduler(_)) || file.exists() {
             return Ok(());
@@ -244,23 +244,26 @@ fn write(file: &Path, text: &[u8], mode: u32) -> Result<(), AuthorityError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::Files;
+    use crate::tls::CertificateFiles;
     use std::os::unix::fs::PermissionsExt;
 
-    fn node(name: &str) -> Holder {
-        Holder { peer: Peer::Node(name.parse().unwrap()), addresses: vec!["10.0.0.1".parse().unwrap()] }
+    fn node(name: &str) -> CertificateSubject {
+        CertificateSubject {
+            peer: Peer::Node(name.parse().unwrap()),
+            addresses: vec!["10.0.0.1".parse().unwrap()],
+        }
     }
 
-    fn files(dir: &Path) -> Files {
-        Files { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem") }
+    fn files(dir: &Path) -> CertificateFiles {
+        CertificateFiles { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem") }
     }
 
     #[test]
-    fn keys_are_for_their_owner() {
+    fn keys_are_owner_only() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::ensure(&dir.path().join("ca")).unwrap();
         for peer in ["dray://scheduler/2", "dray://node/node-1", "dray://user/admin"] {
-            let holder = Holder { peer: peer.parse().unwrap(), addresses: Vec::new() };
+            let holder = CertificateSubject { peer: peer.parse().unwrap(), addresses: Vec::new() };
             let to = dir.path().join(holder.name());
             authority.issue(&holder, &to).unwrap();
             Credentials::load(&files(&to)).unwrap();
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_exists_stays() {
+    fn existing_certificates_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let first = Authority::ensure(&at("ca")).unwrap();
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_not_written_to_a_file_that_somebody_has_put_there() {
+    fn key_write_ignores_planted_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let [key, trap, theirs] = ["key.pem", "key.new", "theirs"].map(|name| dir.path().join(name));
         fs::write(&theirs, "").unwrap();

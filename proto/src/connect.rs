@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 /// The identity that the server of a connection must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Whom {
+pub enum ExpectedPeer {
     /// Exactly the given scheduler, node or user.
     Exactly(Peer),
     /// Any of the schedulers.
@@ -28,23 +28,23 @@ pub enum Whom {
     AnyNode,
 }
 
-impl fmt::Display for Whom {
+impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Whom::Exactly(peer) => peer.fmt(f),
-            Whom::AnyScheduler => f.write_str("a scheduler"),
-            Whom::AnyNode => f.write_str("a node"),
+            ExpectedPeer::Exactly(peer) => peer.fmt(f),
+            ExpectedPeer::AnyScheduler => f.write_str("a scheduler"),
+            ExpectedPeer::AnyNode => f.write_str("a node"),
         }
     }
 }
 
-impl Whom {
+impl ExpectedPeer {
     /// Whether `peer` has the expected identity.
-    pub fn is(&self, peer: &Peer) -> bool {
+    pub fn matches(&self, peer: &Peer) -> bool {
         match self {
-            Whom::Exactly(expected) => expected == peer,
-            Whom::AnyScheduler => matches!(peer, Peer::Scheduler(_)),
-            Whom::AnyNode => matches!(peer, Peer::Node(_)),
+            ExpectedPeer::Exactly(expected) => expected == peer,
+            ExpectedPeer::AnyScheduler => matches!(peer, Peer::Scheduler(_)),
+            ExpectedPeer::AnyNode => matches!(peer, Peer::Node(_)),
         }
     }
 }
@@ -74,7 +74,7 @@ pub enum ChannelError {
 }
 
 /// The trust roots, certificate chain and private key, parsed for rustls.
-pub(crate) struct Parsed {
+pub(crate) struct ParsedCredentials {
     pub(crate) roots: RootCertStore,
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
@@ -86,8 +86,8 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the address or the certificates are malformed.
-    pub fn channel_to(&self, address: &str, whom: Whom) -> Result<Channel, ChannelError> {
-        self.channel_with(address, whom, |endpoint| endpoint)
+    pub fn channel_to(&self, address: &str, expected: ExpectedPeer) -> Result<Channel, ChannelError> {
+        self.channel_with(address, expected, |endpoint| endpoint)
     }
 
     /// Like [`Credentials::channel_to`], but lets `settings` override the default endpoint settings.
@@ -97,7 +97,7 @@ impl Credentials {
     pub fn channel_with(
         &self,
         address: &str,
-        whom: Whom,
+        expected: ExpectedPeer,
         settings: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, ChannelError> {
         let config = Arc::new(self.rustls_client()?);
@@ -105,32 +105,33 @@ impl Credentials {
         // The connector handles TLS, so the endpoint sees plain HTTP/2.
         let endpoint = settings(endpoint(format!("http://{address}")).map_err(malformed)?);
         let address: Arc<str> = address.into();
-        let connector = tower::service_fn(move |_| connect(config.clone(), address.clone(), whom.clone()));
+        let connector =
+            tower::service_fn(move |_| connect(config.clone(), address.clone(), expected.clone()));
         Ok(endpoint.connect_with_connector_lazy(connector))
     }
 
     fn rustls_client(&self) -> Result<ClientConfig, ChannelError> {
-        let Parsed { roots, chain, key } = self.parse()?;
+        let ParsedCredentials { roots, chain, key } = self.parse()?;
         let builder = ClientConfig::builder().with_root_certificates(roots);
         let mut config = builder.with_client_auth_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
     }
 
-    pub(crate) fn parse(&self) -> Result<Parsed, ChannelError> {
+    pub(crate) fn parse(&self) -> Result<ParsedCredentials, ChannelError> {
         let pem = |what| move |cause| ChannelError::Pem { what, cause };
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(&self.ca).map_err(pem("CA certificate"))?)?;
         let chain = CertificateDer::pem_slice_iter(&self.cert).collect::<Result<_, _>>();
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(pem("key"))?;
-        Ok(Parsed { roots, chain: chain.map_err(pem("certificate"))?, key })
+        Ok(ParsedCredentials { roots, chain: chain.map_err(pem("certificate"))?, key })
     }
 }
 
 async fn connect(
     config: Arc<ClientConfig>,
     address: Arc<str>,
-    whom: Whom,
+    expected: ExpectedPeer,
 ) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
     let tcp = TcpStream::connect(&*address).await?;
     tcp.set_nodelay(true)?;
@@ -139,8 +140,8 @@ async fn connect(
     let certificates = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let peer = certificates.first().map(|leaf| Peer::of_certificate(leaf));
     match peer {
-        Some(Ok(peer)) if whom.is(&peer) => Ok(TokioIo::new(tls)),
-        Some(Ok(peer)) => Err(refused(&format!("the server at {address} is {peer}, not {whom}"))),
+        Some(Ok(peer)) if expected.matches(&peer) => Ok(TokioIo::new(tls)),
+        Some(Ok(peer)) => Err(refused(&format!("the server at {address} is {peer}, not {expected}"))),
         Some(Err(error)) => Err(refused(&format!("{address}: {error}"))),
         None => Err(refused(&format!("the server at {address} presented no certificate"))),
     }

@@ -5,11 +5,11 @@
 
 mod agent;
 mod checkpoint;
+mod endpoints;
 mod health;
 mod job;
 mod migration;
 mod placement;
-mod places;
 mod resources;
 mod sandbox;
 mod secret;
@@ -32,10 +32,10 @@ macro_rules! enumeration {
         }
 
         impl TryFrom<wire::$wire> for $model {
-            type Error = $crate::convert::Invalid;
-            fn try_from(value: wire::$wire) -> Result<Self, $crate::convert::Invalid> {
+            type Error = $crate::convert::ValidationError;
+            fn try_from(value: wire::$wire) -> Result<Self, $crate::convert::ValidationError> {
                 match value {
-                    wire::$wire::Unspecified => Err($crate::convert::Invalid::field($field, "is required")),
+                    wire::$wire::Unspecified => Err($crate::convert::ValidationError::field($field, "is required")),
                     $(wire::$wire::$on_wire => Ok(<$model>::$variant)),+
                 }
             }
@@ -47,40 +47,40 @@ use enumeration;
 /// A protobuf message that failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-pub struct Invalid {
+pub struct ValidationError {
     /// One violation for each invalid field; never empty.
     pub violations: Vec<Violation>,
 }
 
-impl Invalid {
+impl ValidationError {
     /// Creates a validation error for a single field.
-    pub fn field(field: impl Into<String>, problem: impl Into<String>) -> Invalid {
-        Invalid { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
+    pub fn field(field: impl Into<String>, problem: impl Into<String>) -> ValidationError {
+        ValidationError { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
     }
 }
 
 /// Unwraps a required field, or returns an error that names it.
-fn required<T>(value: Option<T>, field: &str) -> Result<T, Invalid> {
-    value.ok_or_else(|| Invalid::field(field, "is required"))
+fn required<T>(value: Option<T>, field: &str) -> Result<T, ValidationError> {
+    value.ok_or_else(|| ValidationError::field(field, "is required"))
 }
 
 /// Parses a string field, or returns an error that names it.
-fn parsed<T>(text: &str, field: &str) -> Result<T, Invalid>
+fn parsed<T>(text: &str, field: &str) -> Result<T, ValidationError>
 where
     T: std::str::FromStr,
     T::Err: std::fmt::Display,
 {
-    text.parse().map_err(|e: T::Err| Invalid::field(field, format!("{text:?}: {e}")))
+    text.parse().map_err(|e: T::Err| ValidationError::field(field, format!("{text:?}: {e}")))
 }
 
 /// Converts each message of a repeated field.
-fn each<W, M: TryFrom<W, Error = Invalid>>(list: Vec<W>) -> Result<Vec<M>, Invalid> {
+fn each<W, M: TryFrom<W, Error = ValidationError>>(list: Vec<W>) -> Result<Vec<M>, ValidationError> {
     list.into_iter().map(M::try_from).collect()
 }
 
 /// Decodes a protobuf enum, rejecting unknown values and `UNSPECIFIED`.
-fn known<E: TryFrom<i32>>(number: i32, field: &str) -> Result<E, Invalid> {
-    let unknown = || Invalid::field(field, format!("unsupported value {number}"));
+fn known<E: TryFrom<i32>>(number: i32, field: &str) -> Result<E, ValidationError> {
+    let unknown = || ValidationError::field(field, format!("unsupported value {number}"));
     if number == 0 {
         return Err(unknown());
     }
@@ -88,10 +88,10 @@ fn known<E: TryFrom<i32>>(number: i32, field: &str) -> Result<E, Invalid> {
 }
 
 /// Decodes a required protobuf enum into the model's enum.
-fn enumerated<W, M>(number: i32, field: &str) -> Result<M, Invalid>
+fn enumerated<W, M>(number: i32, field: &str) -> Result<M, ValidationError>
 where
     W: TryFrom<i32>,
-    M: TryFrom<W, Error = Invalid>,
+    M: TryFrom<W, Error = ValidationError>,
 {
     M::try_from(known::<W>(number, field)?)
 }

@@ -5,7 +5,7 @@
 //! - [`tls`] identifies the peer of a connection.
 //! - [`connect`] opens connections and verifies the server's identity.
 //! - [`accept`] accepts incoming connections.
-//! - [`search`] finds the leader.
+//! - [`discovery`] finds the leader.
 //! - [`authority`] issues the certificates.
 //! - [`status`] carries per-field errors in gRPC statuses.
 
@@ -15,7 +15,7 @@ pub mod accept;
 pub mod authority;
 pub mod connect;
 pub mod convert;
-pub mod search;
+pub mod discovery;
 pub mod status;
 pub mod tls;
 pub mod version;

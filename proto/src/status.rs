@@ -1,6 +1,6 @@
 //! gRPC error statuses with machine-readable details.
 
-use crate::convert::Invalid;
+use crate::convert::ValidationError;
 use crate::v1::{ErrorDetails, FieldViolation};
 use prost::Message;
 use tonic::{Code, Status};
@@ -44,15 +44,15 @@ pub fn root_cause(status: &Status) -> Option<String> {
 
 /// The error message for a failed call to an agent. Transport failures get a clearer message than the HTTP/2
 /// error alone.
-pub fn of_agent(status: &Status) -> String {
+pub fn agent_error_message(status: &Status) -> String {
     match root_cause(status) {
         Some(cause) => format!("the node's agent has exited or is unreachable ({cause})"),
         None => status.message().to_owned(),
     }
 }
 
-impl From<Invalid> for Status {
-    fn from(invalid: Invalid) -> Status {
+impl From<ValidationError> for Status {
+    fn from(invalid: ValidationError) -> Status {
         let violations = invalid.violations.iter();
         let violations = violations
             .map(|v| FieldViolation { field: v.field.clone(), problem: v.problem.clone() })
@@ -67,8 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_survive() {
-        let status = Status::from(Invalid::field("spec.replicas", "is too large"));
+    fn details_round_trip() {
+        let status = Status::from(ValidationError::field("spec.replicas", "is too large"));
         assert_eq!(details(&status).violations[0].field, "spec.replicas");
         assert_eq!(leader_hint(&not_leader(Some("10.77.0.1:7000"))), Some("10.77.0.1:7000"));
         assert_eq!(leader_hint(&not_leader(None)), None);

@@ -61,7 +61,7 @@ pub enum PeerError {
     Malformed,
     /// The certificate has no `dray://` URI SAN.
     #[error("the peer's certificate has no dray:// URI name")]
-    Nameless,
+    MissingIdentity,
     /// The URI does not identify a scheduler, a node or a user.
     #[error("{0:?} is not a valid Dray scheduler, node or user identity")]
     Unknown(String),
@@ -82,7 +82,7 @@ impl Peer {
             GeneralName::URI(uri) if uri.starts_with("dray://") => Some(*uri),
             _ => None,
         });
-        uri.ok_or(PeerError::Nameless)?.parse()
+        uri.ok_or(PeerError::MissingIdentity)?.parse()
     }
 
     /// Identifies the sender of a request by its client certificate. A request without TLS came through the
@@ -95,7 +95,7 @@ impl Peer {
             Some([leaf, ..]) => {
                 Peer::of_certificate(leaf).map_err(|e| tonic::Status::unauthenticated(e.to_string()))
             }
-            Some([]) => Err(tonic::Status::unauthenticated(PeerError::Nameless.to_string())),
+            Some([]) => Err(tonic::Status::unauthenticated(PeerError::MissingIdentity.to_string())),
             None => Ok(Peer::User("root".into())),
         }
     }
@@ -103,7 +103,7 @@ impl Peer {
 
 /// Paths of a process's TLS certificate files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct CertificateFiles {
     /// The cluster CA's certificate, PEM.
     pub ca: PathBuf,
     /// The process's own certificate, PEM.
@@ -115,7 +115,7 @@ pub struct Files {
 /// Failure to read a certificate or key file.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to read {path}")]
-pub struct FileError {
+pub struct CertificateFileError {
     path: PathBuf,
     #[source]
     cause: std::io::Error,
@@ -138,8 +138,10 @@ impl fmt::Debug for Credentials {
 
 impl Credentials {
     /// Reads the CA certificate, the process's certificate and its private key from disk.
-    pub fn load(files: &Files) -> Result<Credentials, FileError> {
-        let read = |path: &Path| std::fs::read(path).map_err(|cause| FileError { path: path.into(), cause });
+    pub fn load(files: &CertificateFiles) -> Result<Credentials, CertificateFileError> {
+        let read = |path: &Path| {
+            std::fs::read(path).map_err(|cause| CertificateFileError { path: path.into(), cause })
+        };
         Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
     }
 
@@ -191,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_who_it_is() {
+    fn peer_uris_round_trip_and_reject_invalid() {
         for text in ["dray://scheduler/2", "dray://node/node-1", "dray://user/admin"] {
             assert_eq!(text.parse::<Peer>().unwrap().to_string(), text);
         }

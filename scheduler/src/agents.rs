@@ -1,7 +1,7 @@
 //! A cache of gRPC channels to node agents, created on first use.
 
 use dray_model::ids::NodeName;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{Credentials, Peer};
 use dray_proto::v1::node_images_client::NodeImagesClient;
 use dray_proto::v1::peer_client::PeerClient;
@@ -12,26 +12,26 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 /// Maximum size in bytes of a gRPC message to or from an agent.
-pub const MESSAGE_MAX: usize = 16 << 20;
+pub const AGENT_MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Cached gRPC channels to node agents, keyed by node name and address.
 #[derive(Debug, Clone)]
-pub struct Agents {
+pub struct AgentChannels {
     credentials: Credentials,
     channels: Arc<Mutex<BTreeMap<(NodeName, SocketAddr), Channel>>>,
 }
 
-impl Agents {
+impl AgentChannels {
     /// Creates an empty cache that connects with this scheduler's TLS credentials.
-    pub fn new(credentials: Credentials) -> Agents {
-        Agents { credentials, channels: Arc::default() }
+    pub fn new(credentials: Credentials) -> AgentChannels {
+        AgentChannels { credentials, channels: Arc::default() }
     }
 
     /// Returns a `Peer` service client for the agent of `node` at `address`.
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
-    pub fn of(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
+    pub fn peer_client(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
         self.channel(node, address).map(peer)
     }
 
@@ -39,12 +39,13 @@ impl Agents {
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
-    pub fn images_of(
+    pub fn images_client(
         &self,
         node: &NodeName,
         address: SocketAddr,
     ) -> Result<NodeImagesClient<Channel>, Status> {
-        Ok(NodeImagesClient::new(self.channel(node, address)?).max_decoding_message_size(MESSAGE_MAX))
+        Ok(NodeImagesClient::new(self.channel(node, address)?)
+            .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX))
     }
 
     /// Returns the cached channel to the agent of `node` at `address`, creating the channel if needed.
@@ -56,9 +57,11 @@ impl Agents {
         let channel = match channels.get(&(node.clone(), address)) {
             Some(channel) => channel.clone(),
             None => {
-                let whom = Whom::Exactly(Peer::Node(node.clone()));
-                let channel = self.credentials.channel_to(&address.to_string(), whom);
-                let channel = channel.map_err(|e| Status::internal(format!("failed to create a channel to the agent on {node}: {e}")))?;
+                let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+                let channel = self.credentials.channel_to(&address.to_string(), expected_peer);
+                let channel = channel.map_err(|e| {
+                    Status::internal(format!("failed to create a channel to the agent on {node}: {e}"))
+                })?;
                 channels.insert((node.clone(), address), channel.clone());
                 channel
             }
@@ -69,5 +72,7 @@ impl Agents {
 
 /// Wraps a channel to an agent in a `Peer` service client.
 pub fn peer(channel: Channel) -> PeerClient<Channel> {
-    PeerClient::new(channel).max_decoding_message_size(MESSAGE_MAX).max_encoding_message_size(MESSAGE_MAX)
+    PeerClient::new(channel)
+        .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(AGENT_MESSAGE_BYTES_MAX)
 }

@@ -9,9 +9,10 @@ mod audit;
 mod balancer;
 mod checkpoints;
 mod cluster;
+mod container_check;
 mod containers;
 pub mod error;
-mod fetching;
+mod image_progress;
 mod images;
 mod migrations;
 mod nodes;
@@ -19,17 +20,16 @@ mod ports;
 mod preflight;
 mod registries;
 mod secrets;
-mod startable;
 mod stream;
 mod tasks;
 mod volumes;
 mod watch;
 mod workloads;
 
-use crate::agents::Agents;
+use crate::agents::AgentChannels;
 use crate::auth::{nodes_only, users_only};
 use crate::cluster::Cluster;
-use crate::transfers::Transfers;
+use crate::transfers::ProgressTracker;
 use audit::PerUser;
 use dray_linux::clock::unix_ms;
 use dray_proto::tls::Credentials;
@@ -53,44 +53,44 @@ use wire::volumes_server::VolumesServer;
 use wire::workloads_server::WorkloadsServer;
 
 /// Maximum size of an API request.
-const REQUEST_MAX: usize = 4 << 20;
+const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a request that carries only an object name.
-pub const SHORT_REQUEST_MAX: usize = 16 << 10;
+pub const SHORT_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The shared context that implements every API service.
 #[derive(Debug, Clone)]
 pub struct Api {
     cluster: Cluster,
-    agents: Agents,
-    transfers: Transfers,
+    agents: AgentChannels,
+    transfers: ProgressTracker,
     /// The user whose request is being served.
     user: Option<String>,
 }
 
 impl Api {
     /// Creates the API for a cluster. `credentials` authenticate calls to node agents.
-    pub fn new(cluster: Cluster, credentials: Credentials, transfers: Transfers) -> Api {
-        Api { cluster, agents: Agents::new(credentials), transfers, user: None }
+    pub fn new(cluster: Cluster, credentials: Credentials, transfers: ProgressTracker) -> Api {
+        Api { cluster, agents: AgentChannels::new(credentials), transfers, user: None }
     }
 
     /// Registers all API services. Only users may call them, except `NodeSecrets`, which only nodes may call.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($server:ident),+) => {$(
-                let serve = |api| $server::new(api).max_decoding_message_size(REQUEST_MAX);
+                let serve = |api| $server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
                 let server = PerUser { api: self.clone(), serve };
                 routes.add_service(InterceptedService::new(server, users_only));
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
         add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer, BalancerServer);
-        let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_MAX);
+        let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
     }
 
     /// Performs a linearizable read of the cluster state.
     async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
-        self.cluster.settle().await?;
+        self.cluster.read_barrier().await?;
         Ok(self.cluster.handle().view(read))
     }
 
@@ -113,7 +113,7 @@ impl Api {
         read: impl FnOnce(&State, Reply) -> T,
     ) -> Result<T, Status> {
         if options.validate_only {
-            return rehearse(self.read(State::clone).await?, op, read);
+            return dry_run(self.read(State::clone).await?, op, read);
         }
         let request_id = Some(options.request_id).filter(|id| !id.is_empty());
         let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
@@ -123,10 +123,10 @@ impl Api {
 }
 
 /// Applies `op` to a copy of the state and calls `read` on the result.
-fn rehearse<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
+fn dry_run<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
     let next = state.applied() + 1;
     let outcome = apply(&mut state, next, &Command::new(unix_ms(), op));
-    let reply = outcome.result.map_err(error::of_refusal)?;
+    let reply = outcome.result.map_err(error::refusal_status)?;
     Ok(read(&state, reply))
 }
 
@@ -138,6 +138,6 @@ struct WriteOptions {
 }
 
 /// Returns the error for an object that was deleted between the write and the read that follows.
-fn gone(what: &str) -> Status {
+fn concurrently_deleted(what: &str) -> Status {
     Status::aborted(format!("{what} was deleted concurrently"))
 }

@@ -1,22 +1,22 @@
 //! Startup, wiring and graceful shutdown of the scheduler daemon.
 
-use crate::agents::Agents;
+use crate::agents::AgentChannels;
 use crate::api::Api;
 use crate::cluster::{Cluster, ReadError, Voter};
 use crate::config::Config;
-use crate::contacts::Contacts;
-use crate::places::PlacesService;
+use crate::endpoints::EndpointsService;
 use crate::raft::host::{self, HostError};
-use crate::raft::log::Log;
+use crate::raft::log::RaftLog;
 use crate::raft::transport::Transport;
 use crate::server::Services;
+use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
-use crate::transfers::{self, Transfers};
+use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
-use crate::{herald, leader, timing, upgrade};
+use crate::{leader, notifier, timing, upgrade};
 use anyhow::{Context, Result};
 use dray_proto::authority::SECRETS_KEY_FILE;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{Credentials, Peer};
 use scheduler_core::{Replica, replica};
 use std::collections::BTreeMap;
@@ -27,74 +27,77 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 /// Number of Raft log entries retained behind a snapshot, so that slightly lagging followers can catch up.
-const ENTRIES_KEPT: u64 = 2_000;
+const TRAILING_LOG_ENTRIES: u64 = 2_000;
 /// Interval between state consistency checks among the schedulers, if the state has changed. Each check takes
 /// a snapshot.
 const COMPARE_INTERVAL_MS: u64 = 60_000;
 /// How long a graceful shutdown waits for a leadership transfer, and then for in-flight RPCs.
-const GRACE: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
 /// Runs the scheduler until SIGTERM or SIGINT. The `links` runtime serves only the other schedulers, so Raft
 /// heartbeats never queue behind requests from nodes.
 ///
 /// # Errors
 /// Fails if the scheduler can't start, or if the Raft replica fails.
-pub async fn run(config: Config, links: &Handle) -> Result<()> {
+pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let credentials = Credentials::load(&config.tls)?;
     let vault = Vault::load(&config.tls.key.with_file_name(SECRETS_KEY_FILE))?;
     let liveness = config.timing.liveness();
-    let voters = on(links, || voters(&config, &credentials))?;
+    let voters = in_runtime(raft_runtime, || voters(&config, &credentials))?;
     timing::check(&voters, liveness).await?;
-    let (handle, failure) = on(links, || start_replica(&config, &voters))?;
-    let cluster = Cluster::new(config.id, handle, voters, config.level_max, liveness).with_vault(vault);
-    let contacts = Contacts::new(liveness);
+    let (handle, failure) = in_runtime(raft_runtime, || start_replica(&config, &voters))?;
+    let cluster =
+        Cluster::new(config.id, handle, voters, config.cluster_version_max, liveness).with_vault(vault);
+    let contacts = SessionRegistry::new(liveness);
     let (stop, _) = watch::channel(false);
-    let transfers = Transfers::default();
-    let places = PlacesService::new(cluster.clone());
-    let agents = Agents::new(credentials.clone());
+    let transfers = ProgressTracker::default();
+    let places = EndpointsService::new(cluster.clone());
+    let agents = AgentChannels::new(credentials.clone());
     let pull = Api::new(cluster.clone(), credentials.clone(), transfers.clone()).puller();
     let services = Services {
         cluster: cluster.clone(),
         contacts: contacts.clone(),
         transfers: transfers.clone(),
-        places: places.clone(),
+        endpoints: places.clone(),
         credentials,
     };
-    let tcp = tokio::spawn(services.on_tcp(config.listen, links, stopped(stop.subscribe()))?);
-    let unix = tokio::spawn(services.on_unix(&config.unix_socket, stopped(stop.subscribe()))?);
-    let following = tokio::spawn(transfers::follow(cluster.clone(), transfers.clone()));
-    let telling = tokio::spawn(herald::run(cluster.clone(), contacts.clone()));
+    let tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stopped(stop.subscribe()))?);
+    let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stopped(stop.subscribe()))?);
+    let following = tokio::spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
+    let notifying = tokio::spawn(notifier::run(cluster.clone(), contacts.clone()));
     let upgrading = tokio::spawn(upgrade::run(cluster.clone(), contacts.clone()));
     let observing = tokio::spawn(contacts.clone().observe_leaders(cluster.clone()));
-    let locating = tokio::spawn(places.keep());
+    let locating = tokio::spawn(places.run());
     let leading =
         tokio::spawn(leader::run(cluster.clone(), contacts, transfers, agents, config.planning(), pull));
     tracing::info!(id = config.id, listen = %config.listen, "serving");
-    let ended = wait_for_the_end(failure).await;
+    let ended = wait_for_shutdown(failure).await;
     if ended.is_ok() {
-        hand_over(&cluster).await;
+        transfer_leadership(&cluster).await;
     }
     stop.send_replace(true);
     // Streams don't end on their own, so shutdown doesn't wait for them. Agent sessions do end: the leader
     // loop redirects the agents before it is aborted.
-    let _ = timeout(GRACE, futures::future::join(tcp, unix)).await;
-    [leading, following, telling, upgrading, observing, locating]
+    let _ = timeout(SHUTDOWN_GRACE, futures::future::join(tcp, unix)).await;
+    [leading, following, notifying, upgrading, observing, locating]
         .iter()
         .for_each(tokio::task::JoinHandle::abort);
     ended
 }
 
 /// Calls `make` in the context of `runtime`, so that the tasks it spawns run on that runtime.
-fn on<T>(runtime: &Handle, make: impl FnOnce() -> T) -> T {
+fn in_runtime<T>(runtime: &Handle, make: impl FnOnce() -> T) -> T {
     let _entered = runtime.enter();
     make()
 }
 
 fn voters(config: &Config, credentials: &Credentials) -> Result<BTreeMap<u64, Voter>> {
     let voter = |(id, address): (&u64, &std::net::SocketAddr)| {
-        let whom = Whom::Exactly(Peer::Scheduler(*id));
-        let others = (*id != config.id).then(|| credentials.channel_to(&address.to_string(), whom));
-        let channel = others.transpose().with_context(|| format!("failed to create a channel to the scheduler at {address}"))?;
+        let expected_peer = ExpectedPeer::Exactly(Peer::Scheduler(*id));
+        let others = (*id != config.id).then(|| credentials.channel_to(&address.to_string(), expected_peer));
+        let channel = others
+            .transpose()
+            .with_context(|| format!("failed to create a channel to the scheduler at {address}"))?;
         Ok((*id, Voter { address: *address, channel }))
     };
     config.peers.iter().map(voter).collect()
@@ -103,24 +106,27 @@ fn voters(config: &Config, credentials: &Credentials) -> Result<BTreeMap<u64, Vo
 fn start_replica(
     config: &Config,
     voters: &BTreeMap<u64, Voter>,
-) -> Result<(host::Handle, oneshot::Receiver<HostError>)> {
-    let (log, recovered) = Log::open(&config.data_dir).context("failed to open the Raft log")?;
-    let nonce = ring::rand::generate(&ring::rand::SystemRandom::new()).ok().context("failed to generate a random nonce")?;
+) -> Result<(host::RaftHandle, oneshot::Receiver<HostError>)> {
+    let (log, recovered) = RaftLog::open(&config.data_dir).context("failed to open the Raft log")?;
+    let nonce = ring::rand::generate(&ring::rand::SystemRandom::new())
+        .ok()
+        .context("failed to generate a random nonce")?;
     let nonce = u64::from_ne_bytes(nonce.expose());
-    let setup = replica::Config {
+    let setup = replica::ReplicaConfig {
         id: config.id,
         voters: config.peers.keys().copied().collect(),
         cidr: config.cluster_cidr,
         election_ticks: config.timing.election_ticks,
         heartbeat_ticks: config.timing.heartbeat_ticks,
         snapshot_every: config.timing.snapshot_entries,
-        entries_kept: ENTRIES_KEPT,
+        entries_kept: TRAILING_LOG_ENTRIES,
         compare_ticks: usize::try_from(COMPARE_INTERVAL_MS / config.timing.tick_ms)?,
         nonce,
         seed: nonce,
-        knows: config.level_max,
+        max_version: config.cluster_version_max,
     };
-    let replica = Replica::new(setup, recovered, &raft_logger()).context("failed to start the replica from the Raft log")?;
+    let replica = Replica::new(setup, recovered, &raft_logger())
+        .context("failed to start the replica from the Raft log")?;
     let (last_term, last_index) = replica.last_entry();
     match replica.state().identity().cluster() {
         Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the Raft log"),
@@ -130,7 +136,7 @@ fn start_replica(
     let (events, links) = mpsc::unbounded_channel();
     let transport = Transport::start(channels.collect(), events);
     let tick = config.timing.tick();
-    Ok(host::start(host::Parts { replica, log, transport, links, tick })?)
+    Ok(host::start(host::HostParts { replica, log, transport, links, tick })?)
 }
 
 async fn stopped(mut stop: watch::Receiver<bool>) {
@@ -138,7 +144,7 @@ async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-async fn wait_for_the_end(failure: oneshot::Receiver<HostError>) -> Result<()> {
+async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
     tokio::select! {
@@ -152,14 +158,14 @@ async fn wait_for_the_end(failure: oneshot::Receiver<HostError>) -> Result<()> {
 }
 
 /// Transfers leadership to another scheduler, if this scheduler is the leader.
-async fn hand_over(cluster: &Cluster) {
-    let mut standing = cluster.handle().subscribe_standing();
+async fn transfer_leadership(cluster: &Cluster) {
+    let mut raft_status = cluster.handle().subscribe_status();
     let others: Vec<u64> = cluster.voters().keys().copied().filter(|id| *id != cluster.id()).collect();
     for other in others {
-        if standing.borrow().leader != Some(cluster.id()) {
+        if raft_status.borrow().leader != Some(cluster.id()) {
             return;
         }
         cluster.handle().transfer_leader(other).await;
-        let _ = timeout(GRACE, standing.wait_for(|now| now.leader != Some(cluster.id()))).await;
+        let _ = timeout(SHUTDOWN_GRACE, raft_status.wait_for(|now| now.leader != Some(cluster.id()))).await;
     }
 }

@@ -4,23 +4,23 @@
 use crate::cluster::Cluster;
 use dray_proto::status::with_reason;
 use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{BootstrapRequest, BootstrapResponse, FoundRequest, SchedulerStatus};
+use dray_proto::v1::{BootstrapRequest, BootstrapResponse, InitializeRequest, SchedulerStatus};
 use futures::future::try_join_all;
-use scheduler_core::replica::Founding;
+use scheduler_core::replica::BootstrapMembers;
 use tonic::{Code, Status};
 
 /// The action that a bootstrap request requires.
 #[derive(Debug, PartialEq, Eq)]
-enum Plan {
+enum BootstrapPlan {
     /// Initialize all schedulers. An interrupted bootstrap may have initialized some already.
-    Found(Founding),
+    Initialize(BootstrapMembers),
     /// Nothing to do: all schedulers already belong to the cluster with this ID.
     Exists(String),
 }
 
 /// The reason why a bootstrap is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum Refused {
+enum BootstrapError {
     #[error("scheduler {id} at {address} is unreachable; start all schedulers and retry")]
     Unreachable { id: u64, address: String },
     #[error(
@@ -36,7 +36,7 @@ enum Refused {
         "node {node} is trying to connect to these schedulers, but {reason}. Check that the schedulers' disks are mounted and see \
         docs/recovery.md; --force bootstraps a new cluster, which that node will not join"
     )]
-    NodesOfAnother { node: String, reason: String },
+    NodesOfAnotherCluster { node: String, reason: String },
 }
 
 /// Bootstraps a cluster from all schedulers in this scheduler's configuration. Idempotent.
@@ -45,13 +45,13 @@ enum Refused {
 /// Fails if a scheduler is unreachable, or if there are signs of an earlier cluster.
 pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<BootstrapResponse, Status> {
     let founding = match plan(&cluster.statuses().await, request)? {
-        Plan::Found(founding) => founding,
-        Plan::Exists(cluster_id) => return Ok(BootstrapResponse { cluster_id, created: false }),
+        BootstrapPlan::Initialize(founding) => founding,
+        BootstrapPlan::Exists(cluster_id) => return Ok(BootstrapResponse { cluster_id, created: false }),
     };
     let found = cluster.voters().values().map(async |voter| match &voter.channel {
-        None => found_here(cluster, founding.clone()).await,
+        None => bootstrap_local(cluster, founding.clone()).await,
         Some(channel) => RaftClient::new(channel.clone())
-            .found(FoundRequest { nonces: founding.0.clone() })
+            .initialize(InitializeRequest { nonces: founding.0.clone() })
             .await
             .map(drop),
     });
@@ -63,9 +63,9 @@ pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<Bootst
 ///
 /// # Errors
 /// Fails if this scheduler belongs to another cluster, or if `founding` lacks this process's nonce.
-pub async fn found_here(cluster: &Cluster, founding: Founding) -> Result<(), Status> {
+pub async fn bootstrap_local(cluster: &Cluster, founding: BootstrapMembers) -> Result<(), Status> {
     let (id, cluster_id) = (cluster.id(), founding.cluster());
-    let found = cluster.handle().found(founding).await;
+    let found = cluster.handle().bootstrap(founding).await;
     let found = found.ok_or_else(|| Status::unavailable(format!("scheduler {id} is shutting down")))?;
     found.map_err(|error| Status::failed_precondition(format!("scheduler {id}: {error}")))?;
     tracing::info!(cluster = %cluster_id, "bootstrapped the cluster");
@@ -73,38 +73,42 @@ pub async fn found_here(cluster: &Cluster, founding: Founding) -> Result<(), Sta
 }
 
 /// Decides what a bootstrap request must do. `schedulers` must not be empty.
-fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<Plan, Refused> {
+fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<BootstrapPlan, BootstrapError> {
     if let Some(away) = schedulers.iter().find(|one| !one.reachable) {
-        return Err(Refused::Unreachable { id: away.id, address: away.address.clone() });
+        return Err(BootstrapError::Unreachable { id: away.id, address: away.address.clone() });
     }
     let first = &schedulers[0];
     let differs =
         |one: &&SchedulerStatus| (&one.voters, &one.cluster_cidr) != (&first.voters, &first.cluster_cidr);
     if let Some(other) = schedulers.iter().find(differs) {
-        return Err(Refused::ConfigsDiffer(first.id, other.id));
+        return Err(BootstrapError::ConfigsDiffer(first.id, other.id));
     }
-    let founding = Founding(schedulers.iter().map(|one| (one.id, one.bootstrap_nonce)).collect());
+    let founding = BootstrapMembers(schedulers.iter().map(|one| (one.id, one.bootstrap_nonce)).collect());
     if let Some(member) = schedulers.iter().find(|one| !one.cluster_id.is_empty()) {
         let cluster = member.cluster_id.clone();
         return match schedulers.iter().find(|one| one.cluster_id != cluster) {
-            None => Ok(Plan::Exists(cluster)),
-            Some(_) if cluster == founding.cluster().to_string() => Ok(Plan::Found(founding)),
-            Some(other) => Err(Refused::HasCluster { id: member.id, cluster, other: other.id }),
+            None => Ok(BootstrapPlan::Exists(cluster)),
+            Some(_) if cluster == founding.cluster().to_string() => Ok(BootstrapPlan::Initialize(founding)),
+            Some(other) => Err(BootstrapError::HasCluster { id: member.id, cluster, other: other.id }),
         };
     }
     match schedulers.iter().flat_map(|one| &one.refused_nodes).min().filter(|_| !request.force) {
-        Some((node, reason)) => Err(Refused::NodesOfAnother { node: node.clone(), reason: reason.clone() }),
-        None => Ok(Plan::Found(founding)),
+        Some((node, reason)) => {
+            Err(BootstrapError::NodesOfAnotherCluster { node: node.clone(), reason: reason.clone() })
+        }
+        None => Ok(BootstrapPlan::Initialize(founding)),
     }
 }
 
-impl From<Refused> for Status {
-    fn from(refused: Refused) -> Status {
+impl From<BootstrapError> for Status {
+    fn from(refused: BootstrapError) -> Status {
         let (code, reason) = match refused {
-            Refused::Unreachable { .. } => (Code::Unavailable, "SchedulerUnreachable"),
-            Refused::ConfigsDiffer(..) => (Code::FailedPrecondition, "ConfigsDiffer"),
-            Refused::HasCluster { .. } => (Code::FailedPrecondition, "ClusterExists"),
-            Refused::NodesOfAnother { .. } => (Code::FailedPrecondition, "NodesOfAnotherCluster"),
+            BootstrapError::Unreachable { .. } => (Code::Unavailable, "SchedulerUnreachable"),
+            BootstrapError::ConfigsDiffer(..) => (Code::FailedPrecondition, "ConfigsDiffer"),
+            BootstrapError::HasCluster { .. } => (Code::FailedPrecondition, "ClusterExists"),
+            BootstrapError::NodesOfAnotherCluster { .. } => {
+                (Code::FailedPrecondition, "NodesOfAnotherCluster")
+            }
         };
         with_reason(code, reason, refused.to_string())
     }
@@ -114,7 +118,10 @@ impl From<Refused> for Status {
 mod tests {
     use super::*;
 
-    fn check(force: bool, edit: impl FnOnce(&mut [SchedulerStatus; 2])) -> Result<Plan, Refused> {
+    fn check(
+        force: bool,
+        edit: impl FnOnce(&mut [SchedulerStatus; 2]),
+    ) -> Result<BootstrapPlan, BootstrapError> {
         let empty =
             |id| SchedulerStatus { id, reachable: true, bootstrap_nonce: 10 * id, ..Default::default() };
         let mut schedulers = [empty(1), empty(2)];
@@ -122,43 +129,49 @@ mod tests {
         plan(&schedulers, &BootstrapRequest { force })
     }
 
-    fn founding() -> Founding {
-        Founding([(1, 10), (2, 20)].into())
+    fn founding() -> BootstrapMembers {
+        BootstrapMembers([(1, 10), (2, 20)].into())
     }
 
     #[test]
-    fn bootstrap_can_be_repeated_and_resumed() {
+    fn bootstrap_is_idempotent_and_resumable() {
         let id = founding().cluster().to_string();
-        assert_eq!(check(false, |_| {}), Ok(Plan::Found(founding())));
-        assert_eq!(check(false, |all| all[1].cluster_id = id.clone()), Ok(Plan::Found(founding())));
+        assert_eq!(check(false, |_| {}), Ok(BootstrapPlan::Initialize(founding())));
+        assert_eq!(
+            check(false, |all| all[1].cluster_id = id.clone()),
+            Ok(BootstrapPlan::Initialize(founding()))
+        );
         let restarted = check(false, |all| all.iter_mut().for_each(|one| one.cluster_id = "c".into()));
-        assert_eq!(restarted, Ok(Plan::Exists("c".into())));
+        assert_eq!(restarted, Ok(BootstrapPlan::Exists("c".into())));
     }
 
     #[test]
-    fn a_wiped_scheduler_is_not_founded_again() {
+    fn wiped_scheduler_is_not_bootstrapped_again() {
         let wiped = check(true, |all| {
             all[0].cluster_id = founding().cluster().to_string();
             all[1].bootstrap_nonce = 21;
         });
-        assert!(matches!(wiped, Err(Refused::HasCluster { id: 1, other: 2, .. })), "{wiped:?}");
+        assert!(matches!(wiped, Err(BootstrapError::HasCluster { id: 1, other: 2, .. })), "{wiped:?}");
     }
 
     #[test]
-    fn all_schedulers_must_answer_and_agree() {
+    fn schedulers_must_be_reachable_with_same_config() {
         assert!(matches!(
             check(true, |all| all[1].reachable = false),
-            Err(Refused::Unreachable { id: 2, .. })
+            Err(BootstrapError::Unreachable { id: 2, .. })
         ));
-        assert_eq!(check(true, |all| all[1].voters = vec![2]), Err(Refused::ConfigsDiffer(1, 2)));
-        assert_eq!(check(true, |all| all[1].cluster_cidr = "x".into()), Err(Refused::ConfigsDiffer(1, 2)));
+        assert_eq!(check(true, |all| all[1].voters = vec![2]), Err(BootstrapError::ConfigsDiffer(1, 2)));
+        assert_eq!(
+            check(true, |all| all[1].cluster_cidr = "x".into()),
+            Err(BootstrapError::ConfigsDiffer(1, 2))
+        );
     }
 
     #[test]
-    fn nodes_of_an_earlier_cluster_need_force() {
+    fn nodes_of_earlier_cluster_require_force() {
         let calls =
             |all: &mut [SchedulerStatus; 2]| all[1].refused_nodes = [("n".into(), "why".into())].into();
-        assert!(matches!(check(false, calls), Err(Refused::NodesOfAnother { .. })));
-        assert_eq!(check(true, calls), Ok(Plan::Found(founding())));
+        assert!(matches!(check(false, calls), Err(BootstrapError::NodesOfAnotherCluster { .. })));
+        assert_eq!(check(true, calls), Ok(BootstrapPlan::Initialize(founding())));
     }
 }

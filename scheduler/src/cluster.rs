@@ -4,18 +4,18 @@
 //! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
 //! outcome is retried only if it has a request ID, which deduplicates it.
 
-use crate::raft::host::{Applied, Handle, NotServed};
+use crate::raft::host::{AppliedCommand, RaftHandle, RaftRequestError};
 use crate::vault::Vault;
 use dray_model::NodeName;
 use dray_proto::status::{details, leader_hint};
 use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{ProposeRequest, ReadIndexRequest, SchedulerStatus, StandingRequest};
+use dray_proto::v1::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, SchedulerStatus};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use scheduler_core::codec::{DecodeError, EncodeError, decode_result, encode_command};
-use scheduler_core::liveness::Timing;
+use scheduler_core::liveness::HeartbeatTiming;
 use scheduler_core::load::Metrics;
-use scheduler_core::{Command, Level, Op, Refusal, Reply, State};
+use scheduler_core::{ClusterVersion, Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,16 +26,16 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 /// How long a request is retried while no leader serves it.
-const PATIENCE: Duration = Duration::from_secs(8);
+const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a single request to the leader.
-const ATTEMPT: Duration = Duration::from_secs(4);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for fetching another scheduler's status.
-const PROBE: Duration = Duration::from_millis(1_500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay between attempts to reach the leader.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How long a rejected node is listed in the scheduler's status. The node's agent reconnects much sooner.
-const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
+const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 
 /// A scheduler in the Raft group, either this one or a peer.
 #[derive(Debug, Clone)]
@@ -47,21 +47,21 @@ pub struct Voter {
 }
 
 /// Fetches another scheduler's status. Returns `None` on error or timeout.
-pub async fn ask_status(channel: &Channel) -> Option<SchedulerStatus> {
+pub async fn fetch_status(channel: &Channel) -> Option<SchedulerStatus> {
     let mut client = RaftClient::new(channel.clone());
-    let answer = timeout(PROBE, client.standing(StandingRequest {})).await;
+    let answer = timeout(STATUS_TIMEOUT, client.raft_status(RaftStatusRequest {})).await;
     Some(answer.ok()?.ok()?.into_inner())
 }
 
 /// A scheduler's handle for reading and writing the replicated cluster state.
 #[derive(Debug, Clone)]
 pub struct Cluster {
-    handle: Handle,
+    handle: RaftHandle,
     voters: Arc<BTreeMap<u64, Voter>>,
     id: u64,
     /// The highest cluster version that this scheduler supports.
-    knows: Level,
-    timing: Timing,
+    max_version: ClusterVersion,
+    timing: HeartbeatTiming,
     vault: Vault,
     /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
@@ -73,7 +73,7 @@ pub struct Cluster {
 
 /// The result of a write that was applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Accepted {
+pub struct AppliedWrite {
     /// The state machine's reply.
     pub reply: Reply,
     /// The write's index in the Raft log. This scheduler has applied the entry.
@@ -110,11 +110,11 @@ pub enum ProposeError {
         agents and retry (`clusterctl cluster status` shows their versions)",
         if behind.is_empty() { "a node agent is too old" } else { behind }
     )]
-    Early {
+    ClusterVersionTooOld {
         /// The cluster version that the write requires.
-        needs: Level,
+        needs: ClusterVersion,
         /// The current cluster version.
-        level: Level,
+        level: ClusterVersion,
         /// A description of the schedulers that block the upgrade.
         behind: String,
     },
@@ -144,7 +144,7 @@ pub enum ReadError {
 }
 
 /// The failure of a single attempt to propose a command.
-enum Setback {
+enum AttemptError {
     /// The command was never proposed, so a retry is safe.
     NotServed,
     /// The command may have been proposed.
@@ -159,22 +159,26 @@ impl From<EncodeError> for ProposeError {
     }
 }
 
-impl From<DecodeError> for Setback {
+impl From<DecodeError> for AttemptError {
     fn from(error: DecodeError) -> Self {
-        Setback::Final(ProposeError::Malformed(error.to_string()))
+        AttemptError::Final(ProposeError::Malformed(error.to_string()))
     }
 }
 
-impl From<NotServed> for Setback {
-    fn from(error: NotServed) -> Self {
+impl From<RaftRequestError> for AttemptError {
+    fn from(error: RaftRequestError) -> Self {
         match error {
-            NotServed::NotLeader => Setback::NotServed,
-            NotServed::Unknown => Setback::Unknown,
-            NotServed::Overloaded => Setback::Final(ProposeError::Overloaded),
-            NotServed::Early { needs, level } => {
-                Setback::Final(ProposeError::Early { needs, level, behind: String::new() })
+            RaftRequestError::NotLeader => AttemptError::NotServed,
+            RaftRequestError::Unknown => AttemptError::Unknown,
+            RaftRequestError::Overloaded => AttemptError::Final(ProposeError::Overloaded),
+            RaftRequestError::ClusterVersionTooOld { needs, level } => {
+                AttemptError::Final(ProposeError::ClusterVersionTooOld {
+                    needs,
+                    level,
+                    behind: String::new(),
+                })
             }
-            NotServed::Malformed(what) => Setback::Final(ProposeError::Malformed(what)),
+            RaftRequestError::Malformed(what) => AttemptError::Final(ProposeError::Malformed(what)),
         }
     }
 }
@@ -183,17 +187,17 @@ impl Cluster {
     /// Creates the cluster handle for scheduler `id`, one of `voters`.
     pub fn new(
         id: u64,
-        handle: Handle,
+        handle: RaftHandle,
         voters: BTreeMap<u64, Voter>,
-        knows: Level,
-        timing: Timing,
+        max_version: ClusterVersion,
+        timing: HeartbeatTiming,
     ) -> Cluster {
         let serial = dray_linux::clock::unix_us();
         Cluster {
             handle,
             voters: Arc::new(voters),
             id,
-            knows,
+            max_version,
             timing,
             vault: Vault::default(),
             serial: Arc::new(AtomicU64::new(serial)),
@@ -214,13 +218,13 @@ impl Cluster {
     }
 
     /// Returns the handle to this scheduler's Raft replica.
-    pub fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &RaftHandle {
         &self.handle
     }
 
     /// Calls `look` with the state, this scheduler's usage metrics, and the leader's clock in milliseconds.
-    pub fn with_metrics<T>(&self, look: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
-        self.handle.view(|state| look(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
+    pub fn with_metrics<T>(&self, read: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
+        self.handle.view(|state| read(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
     }
 
     /// Returns this scheduler's Raft ID.
@@ -235,24 +239,24 @@ impl Cluster {
 
     /// Returns the address of the last known leader.
     pub fn leader_address(&self) -> Option<String> {
-        let leader = self.handle.standing().leader?;
+        let leader = self.handle.status().leader?;
         self.voters.get(&leader).map(|voter| voter.address.to_string())
     }
 
     /// Returns this scheduler's status.
-    pub fn status_here(&self) -> SchedulerStatus {
-        let standing = self.handle.standing();
+    pub fn local_status(&self) -> SchedulerStatus {
+        let raft_status = self.handle.status();
         let address = self.voters.get(&self.id).map(|voter| voter.address.to_string());
         let config = self.handle.config();
         SchedulerStatus {
             id: self.id,
             address: address.unwrap_or_default(),
-            leader: standing.leader == Some(self.id),
+            leader: raft_status.leader == Some(self.id),
             reachable: true,
-            term: standing.term,
+            term: raft_status.term,
             applied: self.handle.view(State::applied),
             version: env!("CARGO_PKG_VERSION").into(),
-            level: self.knows.number(),
+            cluster_version: self.max_version.number(),
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
             secrets_key_id: self.vault.key_id(),
@@ -265,7 +269,7 @@ impl Cluster {
     }
 
     /// Records why a node's agent was rejected, for `cluster status`. `None` clears the record.
-    pub fn note_refusal(&self, node: &NodeName, reason: Option<String>) {
+    pub fn record_rejection(&self, node: &NodeName, reason: Option<String>) {
         let mut refused = self.refused.lock();
         match reason {
             Some(reason) => refused.insert(node.clone(), (Instant::now(), reason)),
@@ -275,7 +279,7 @@ impl Cluster {
 
     fn refused_nodes(&self) -> BTreeMap<String, String> {
         let mut refused = self.refused.lock();
-        refused.retain(|_, (at, _)| at.elapsed() < REFUSAL_SHOWN);
+        refused.retain(|_, (at, _)| at.elapsed() < REJECTED_NODE_TTL);
         refused.iter().map(|(node, (_, reason))| (node.to_string(), reason.clone())).collect()
     }
 
@@ -285,21 +289,21 @@ impl Cluster {
     }
 
     async fn status_of(&self, id: u64, voter: &Voter) -> SchedulerStatus {
-        let Some(channel) = &voter.channel else { return self.status_here() };
+        let Some(channel) = &voter.channel else { return self.local_status() };
         let unreachable =
             || SchedulerStatus { id, address: voter.address.to_string(), ..SchedulerStatus::default() };
-        ask_status(channel).await.unwrap_or_else(unreachable)
+        fetch_status(channel).await.unwrap_or_else(unreachable)
     }
 
     /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
-    async fn check_level(&self, op: &Op) -> Result<(), ProposeError> {
-        let (needs, level) = (op.needs(), self.handle.view(State::level));
+    async fn check_cluster_version(&self, op: &Op) -> Result<(), ProposeError> {
+        let (needs, level) = (op.min_version(), self.handle.view(State::cluster_version));
         if needs <= level {
             return Ok(());
         }
-        let behind = self.statuses().await.into_iter().filter_map(|one| holds_back(&one, needs));
+        let behind = self.statuses().await.into_iter().filter_map(|one| upgrade_blocker(&one, needs));
         let behind = behind.collect::<Vec<_>>().join(", ");
-        Err(ProposeError::Early { needs, level, behind })
+        Err(ProposeError::ClusterVersionTooOld { needs, level, behind })
     }
 
     /// Generates a request ID that is unique in the cluster.
@@ -317,24 +321,26 @@ impl Cluster {
         op: Op,
         request_id: Option<String>,
         by: Option<String>,
-    ) -> Result<Accepted, ProposeError> {
+    ) -> Result<AppliedWrite, ProposeError> {
         self.handle.cluster_id().ok_or(ProposeError::Uninitialized)?;
-        self.check_level(&op).await?;
+        self.check_cluster_version(&op).await?;
         let command = Command { now_ms: 0, request_id, op, by };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         let mut unknown = false;
         loop {
             match self.attempt(&command).await {
                 Ok(accepted) => return Ok(accepted),
-                Err(Setback::Final(error)) => return Err(error),
-                Err(Setback::Unknown) if command.request_id.is_none() => return Err(ProposeError::Unknown),
-                Err(Setback::Unknown) => unknown = true,
-                Err(Setback::NotServed) => {}
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Unknown) if command.request_id.is_none() => {
+                    return Err(ProposeError::Unknown);
+                }
+                Err(AttemptError::Unknown) => unknown = true,
+                Err(AttemptError::NotServed) => {}
             }
             if Instant::now() > deadline {
                 return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -342,16 +348,16 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if this scheduler is not the leader, and otherwise like [`Cluster::propose`].
-    pub async fn propose_here(&self, command: Command) -> Result<Applied, ProposeError> {
+    pub async fn propose_local(&self, command: Command) -> Result<AppliedCommand, ProposeError> {
         match self.handle.propose(command).await {
             Ok(applied) => Ok(applied),
-            Err(NotServed::NotLeader) => Err(ProposeError::NotLeader(self.leader_address())),
-            Err(NotServed::Unknown) => Err(ProposeError::Unknown),
-            Err(NotServed::Overloaded) => Err(ProposeError::Overloaded),
-            Err(NotServed::Early { needs, level }) => {
-                Err(ProposeError::Early { needs, level, behind: String::new() })
+            Err(RaftRequestError::NotLeader) => Err(ProposeError::NotLeader(self.leader_address())),
+            Err(RaftRequestError::Unknown) => Err(ProposeError::Unknown),
+            Err(RaftRequestError::Overloaded) => Err(ProposeError::Overloaded),
+            Err(RaftRequestError::ClusterVersionTooOld { needs, level }) => {
+                Err(ProposeError::ClusterVersionTooOld { needs, level, behind: String::new() })
             }
-            Err(NotServed::Malformed(what)) => Err(ProposeError::Malformed(what)),
+            Err(RaftRequestError::Malformed(what)) => Err(ProposeError::Malformed(what)),
         }
     }
 
@@ -359,35 +365,37 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if this scheduler is not the leader.
-    pub async fn read_index_here(&self) -> Result<u64, ReadError> {
-        let index = timeout(ATTEMPT, self.handle.read_index()).await;
+    pub async fn local_read_index(&self) -> Result<u64, ReadError> {
+        let index = timeout(ATTEMPT_TIMEOUT, self.handle.read_index()).await;
         index.ok().and_then(Result::ok).ok_or_else(|| ReadError::NotLeader(self.leader_address()))
     }
 
-    async fn attempt(&self, command: &Command) -> Result<Accepted, Setback> {
-        let Applied { result, index } = match self.leader_channel() {
+    async fn attempt(&self, command: &Command) -> Result<AppliedWrite, AttemptError> {
+        let AppliedCommand { result, index } = match self.leader_channel() {
             None => self.handle.propose(command.clone()).await?,
             Some(leader) => self.forward(leader, command).await?,
         };
-        let applied = timeout(ATTEMPT, self.handle.wait_applied(index)).await;
-        let reply = result.map_err(|refusal| Setback::Final(ProposeError::Refused(Box::new(refusal))))?;
-        applied.map_err(|_| Setback::Unknown)?;
-        Ok(Accepted { reply, index })
+        let applied = timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await;
+        let reply =
+            result.map_err(|refusal| AttemptError::Final(ProposeError::Refused(Box::new(refusal))))?;
+        applied.map_err(|_| AttemptError::Unknown)?;
+        Ok(AppliedWrite { reply, index })
     }
 
-    async fn forward(&self, leader: Channel, command: &Command) -> Result<Applied, Setback> {
-        let command = encode_command(command).map_err(|e| Setback::Final(e.into()))?.into();
+    async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedCommand, AttemptError> {
+        let command = encode_command(command).map_err(|e| AttemptError::Final(e.into()))?.into();
         let mut client = RaftClient::new(leader);
-        let answer = timeout(ATTEMPT, client.propose(ProposeRequest { command })).await;
-        let answer = answer.map_err(|_| Setback::Unknown)?.map_err(|status| setback_of(&status))?;
+        let answer = timeout(ATTEMPT_TIMEOUT, client.propose(ProposeRequest { command })).await;
+        let answer =
+            answer.map_err(|_| AttemptError::Unknown)?.map_err(|status| classify_forward_error(&status))?;
         let answer = answer.into_inner();
-        Ok(Applied { result: decode_result(&answer.outcome)?, index: answer.index })
+        Ok(AppliedCommand { result: decode_result(&answer.outcome)?, index: answer.index })
     }
 
     /// Returns the channel to the leader, or `None` if the leader is this scheduler or unknown. Callers then
     /// use the local replica, which rejects the request unless it is the leader.
     pub fn leader_channel(&self) -> Option<Channel> {
-        let leader = self.handle.standing().leader?;
+        let leader = self.handle.status().leader?;
         self.voters.get(&leader)?.channel.clone()
     }
 
@@ -396,57 +404,58 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no leader confirms the read index in time.
-    pub async fn settle(&self) -> Result<u64, ReadError> {
+    pub async fn read_barrier(&self) -> Result<u64, ReadError> {
         self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         loop {
-            if let Ok(index) = self.try_settle().await {
+            if let Ok(index) = self.try_read_barrier().await {
                 return Ok(index);
             }
             if Instant::now() > deadline {
                 return Err(ReadError::NoLeader);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn try_settle(&self) -> Result<u64, ReadError> {
+    async fn try_read_barrier(&self) -> Result<u64, ReadError> {
         let index = match self.leader_channel() {
-            None => self.read_index_here().await.ok(),
+            None => self.local_read_index().await.ok(),
             Some(leader) => {
                 let mut client = RaftClient::new(leader);
-                let answer = timeout(ATTEMPT, client.read_index(ReadIndexRequest {})).await;
+                let answer = timeout(ATTEMPT_TIMEOUT, client.read_index(ReadIndexRequest {})).await;
                 answer.ok().and_then(Result::ok).map(|answer| answer.into_inner().index)
             }
         };
         let index = index.ok_or(ReadError::NoLeader)?;
-        timeout(ATTEMPT, self.handle.wait_applied(index)).await.map_err(|_| ReadError::NoLeader)?;
+        timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.map_err(|_| ReadError::NoLeader)?;
         Ok(index)
     }
 }
 
 /// Classifies the gRPC error of a proposal that was forwarded to the leader.
-fn setback_of(status: &Status) -> Setback {
+fn classify_forward_error(status: &Status) -> AttemptError {
     let reason = details(status).reason;
     match reason.as_str() {
-        "NotLeader" => Setback::NotServed,
-        "Overloaded" => Setback::Final(ProposeError::Overloaded),
-        "Malformed" => Setback::Final(ProposeError::Malformed(status.message().into())),
-        _ if leader_hint(status).is_some() => Setback::NotServed,
+        "NotLeader" => AttemptError::NotServed,
+        "Overloaded" => AttemptError::Final(ProposeError::Overloaded),
+        "Malformed" => AttemptError::Final(ProposeError::Malformed(status.message().into())),
+        _ if leader_hint(status).is_some() => AttemptError::NotServed,
         // After a transport error, the request may or may not have been sent.
-        _ => Setback::Unknown,
+        _ => AttemptError::Unknown,
     }
 }
 
 /// Returns why a scheduler blocks the upgrade to a cluster version, or `None` if it doesn't.
-pub fn holds_back(status: &SchedulerStatus, level: Level) -> Option<String> {
+pub fn upgrade_blocker(status: &SchedulerStatus, level: ClusterVersion) -> Option<String> {
     let id = status.id;
     if !status.reachable {
         return Some(format!("scheduler {id} is unreachable"));
     }
-    let knows = Level::of_number(status.level);
+    let supported = ClusterVersion::from_number(status.cluster_version);
     let version = &status.version;
-    (knows < level).then(|| format!("scheduler {id} ({version}) supports cluster versions up to {knows}"))
+    (supported < level)
+        .then(|| format!("scheduler {id} ({version}) supports cluster versions up to {supported}"))
 }
 
 #[cfg(test)]
@@ -454,16 +463,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scheduler_that_is_behind_is_named() {
-        let status = |reachable, version: &str, level| SchedulerStatus {
+    fn upgrade_blocker_names_outdated_scheduler() {
+        let status = |reachable, version: &str, cluster_version| SchedulerStatus {
             id: 2,
             reachable,
             version: version.into(),
-            level,
+            cluster_version,
             ..SchedulerStatus::default()
         };
-        let check = |status, says: Option<&str>| {
-            assert_eq!(holds_back(&status, Level::TEST_NEXT).as_deref(), says);
+        let check = |status, expected: Option<&str>| {
+            assert_eq!(upgrade_blocker(&status, ClusterVersion::TEST_NEXT).as_deref(), expected);
         };
         check(status(true, "0.2.0", 2), None);
         check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) supports cluster versions up to 1"));

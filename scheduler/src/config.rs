@@ -2,7 +2,7 @@
 
 use dray_model::{ClusterCidr, NodeName};
 use dray_proto::tls;
-use scheduler_core::Level;
+use scheduler_core::ClusterVersion;
 use scheduler_core::{liveness, plan};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -26,20 +26,20 @@ pub struct Config {
     /// The addresses of all Raft voters by ID, including this scheduler.
     pub peers: BTreeMap<u64, SocketAddr>,
     /// Paths of the CA certificate and of this scheduler's certificate and key.
-    pub tls: tls::Files,
+    pub tls: tls::CertificateFiles,
     /// Raft and node liveness timing.
     pub timing: Timing,
     /// Limits on concurrent migrations.
-    pub migrations: Migrations,
+    pub migrations: MigrationLimits,
     /// The highest cluster version that this scheduler supports. While one scheduler holds the cluster
     /// version back, all can still be rolled back to the previous release.
-    pub level_max: Level,
+    pub cluster_version_max: ClusterVersion,
 }
 
 /// Limits on concurrent migrations. Should be the same on all schedulers.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Migrations {
+pub struct MigrationLimits {
     /// Maximum number of concurrent migrations per node, inbound and outbound combined. Further migrations
     /// are queued. A migration group counts as one.
     pub per_node: u32,
@@ -50,13 +50,13 @@ pub struct Migrations {
     pub per_link: Option<u32>,
 }
 
-impl Default for Migrations {
-    fn default() -> Migrations {
-        Migrations { per_node: 2, nodes: BTreeMap::new(), per_link: None }
+impl Default for MigrationLimits {
+    fn default() -> MigrationLimits {
+        MigrationLimits { per_node: 2, nodes: BTreeMap::new(), per_link: None }
     }
 }
 
-impl Migrations {
+impl MigrationLimits {
     fn check(&self) -> Result<(), String> {
         if self.per_node == 0 {
             return Err("migrations.per_node: must be at least 1".into());
@@ -113,9 +113,9 @@ impl Timing {
     }
 
     /// Returns the settings for agent heartbeats, leases and node loss.
-    pub fn liveness(&self) -> liveness::Timing {
+    pub fn liveness(&self) -> liveness::HeartbeatTiming {
         let Timing { heartbeat_ms, lease_ms, loss_ms, .. } = *self;
-        liveness::Timing { heartbeat_ms, lease_ms, loss_ms }
+        liveness::HeartbeatTiming { heartbeat_ms, lease_ms, loss_ms }
     }
 
     fn check(&self) -> Result<(), String> {
@@ -153,10 +153,7 @@ pub enum ConfigError {
     },
     /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
     #[error("{path}: {cause}")]
-    Syntax {
-        path: PathBuf,
-        cause: Box<toml::de::Error>,
-    },
+    Syntax { path: PathBuf, cause: Box<toml::de::Error> },
     /// A value fails validation.
     #[error("{path}: {problem}")]
     Value {
@@ -169,7 +166,7 @@ pub enum ConfigError {
 /// The configuration file as parsed, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     id: u64,
     data_dir: PathBuf,
     listen: SocketAddr,
@@ -180,8 +177,8 @@ struct File {
     #[serde(default)]
     timing: Timing,
     #[serde(default)]
-    migrations: Migrations,
-    level_max: Option<u32>,
+    migrations: MigrationLimits,
+    cluster_version_max: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -202,10 +199,10 @@ impl Config {
             std::fs::read_to_string(path).map_err(|cause| ConfigError::Read { path: path.into(), cause })?;
         let file = toml::from_str(&text)
             .map_err(|cause| ConfigError::Syntax { path: path.into(), cause: Box::new(cause) })?;
-        Config::of(file).map_err(|problem| ConfigError::Value { path: path.into(), problem })
+        Config::from_file(file).map_err(|problem| ConfigError::Value { path: path.into(), problem })
     }
 
-    fn of(file: File) -> Result<Config, String> {
+    fn from_file(file: ConfigFile) -> Result<Config, String> {
         let peers = file.peers.iter().map(|(id, address)| Ok((voter_id(id)?, *address)));
         let config = Config {
             id: file.id,
@@ -214,14 +211,14 @@ impl Config {
             unix_socket: absolute("unix_socket", file.unix_socket)?,
             cluster_cidr: file.cluster_cidr.parse().map_err(|e| format!("cluster_cidr: {e}"))?,
             peers: peers.collect::<Result<_, String>>()?,
-            tls: tls::Files {
+            tls: tls::CertificateFiles {
                 ca: absolute("tls.ca", file.tls.ca)?,
                 cert: absolute("tls.cert", file.tls.cert)?,
                 key: absolute("tls.key", file.tls.key)?,
             },
             timing: file.timing,
             migrations: file.migrations,
-            level_max: level_max(file.level_max)?,
+            cluster_version_max: max_cluster_version(file.cluster_version_max)?,
         };
         config.timing.check()?;
         config.migrations.check()?;
@@ -232,22 +229,28 @@ impl Config {
     }
 
     /// Returns the configuration for the leader's planner.
-    pub fn planning(&self) -> plan::Config {
-        let Migrations { per_node, nodes, per_link } = self.migrations.clone();
-        plan::Config {
-            moves_per_node: per_node,
-            moves_of_node: nodes,
-            moves_per_link: per_link,
-            ..plan::Config::default()
+    pub fn planning(&self) -> plan::PlannerConfig {
+        let MigrationLimits { per_node, nodes, per_link } = self.migrations.clone();
+        plan::PlannerConfig {
+            migrations_per_node: per_node,
+            node_migration_limits: nodes,
+            migrations_per_link: per_link,
+            ..plan::PlannerConfig::default()
         }
     }
 }
 
 /// Returns the highest cluster version that this release supports, capped by the configured limit.
-fn level_max(configured: Option<u32>) -> Result<Level, String> {
-    let supported = if dray_proto::version::simulates_next() { Level::TEST_NEXT } else { Level::LATEST };
-    match configured.map(Level::of_number) {
-        Some(level) if level < Level::FIRST => Err(format!("level_max: must be at least {}", Level::FIRST)),
+fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String> {
+    let supported = if dray_proto::version::simulates_next() {
+        ClusterVersion::TEST_NEXT
+    } else {
+        ClusterVersion::LATEST
+    };
+    match configured.map(ClusterVersion::from_number) {
+        Some(level) if level < ClusterVersion::FIRST => {
+            Err(format!("cluster_version_max: must be at least {}", ClusterVersion::FIRST))
+        }
         Some(level) => Ok(level.min(supported)),
         None => Ok(supported),
     }
@@ -290,22 +293,22 @@ mod tests {
     "#;
 
     fn check(text: &str) -> Result<Config, String> {
-        Config::of(toml::from_str(text).map_err(|e| e.to_string())?)
+        Config::from_file(toml::from_str(text).map_err(|e| e.to_string())?)
     }
 
     #[test]
-    fn a_good_file_is_read() {
+    fn valid_file_is_parsed() {
         let config = check(GOOD).unwrap();
         assert_eq!(config.peers.keys().copied().collect::<Vec<_>>(), [1, 2]);
         assert_eq!(config.timing, Timing { tick_ms: 100, ..Timing::default() });
         let planning = config.planning();
-        assert_eq!((planning.moves_per_node, planning.moves_of_node.len()), (4, 1));
-        assert_eq!(planning.moves_per_link, Some(3));
-        assert_eq!(check(&GOOD.replace("per_link = 3", "")).unwrap().planning().moves_per_link, None);
+        assert_eq!((planning.migrations_per_node, planning.node_migration_limits.len()), (4, 1));
+        assert_eq!(planning.migrations_per_link, Some(3));
+        assert_eq!(check(&GOOD.replace("per_link = 3", "")).unwrap().planning().migrations_per_link, None);
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_key() {
         for (from, to, word) in [
             ("id = 2", "id = 3", "peers"),
             ("1 = ", "0 = ", "peers.0"),

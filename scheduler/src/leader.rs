@@ -5,19 +5,19 @@
 //! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
 //! ```
 
-use crate::agents::Agents;
+use crate::agents::AgentChannels;
 use crate::cluster::{Cluster, ProposeError};
-use crate::contacts::Contacts;
-use crate::prepull::{Prepulls, Pull};
-use crate::raft::host::Standing;
-use crate::transfers::Transfers;
+use crate::prepull::{ImagePuller, Prepulls};
+use crate::raft::host::RaftStatus;
+use crate::session_registry::SessionRegistry;
+use crate::transfers::ProgressTracker;
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::v1::LogsRequest;
 use futures::future::join_all;
-use scheduler_core::assignment::Duties;
+use scheduler_core::assignment::CheckpointAssignments;
 use scheduler_core::balance::Balancer;
 use scheduler_core::load::Metrics;
-use scheduler_core::plan::{Config, Step};
+use scheduler_core::plan::{PlanStep, PlannerConfig};
 use scheduler_core::{Command, Op, Reply, State, plan};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,43 +27,46 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 /// Interval between checks of deadlines and node liveness while the state doesn't change.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Period after an election in which liveness is checked more often, because new tasks wait for the first
 /// nodes to reconnect.
-const EARLY: Duration = Duration::from_secs(1);
-const EARLY_LOOK: Duration = Duration::from_millis(20);
+const POST_ELECTION_PERIOD: Duration = Duration::from_secs(1);
+const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Minimum interval between load balancing rounds. Large clusters use a longer one, so that balancing takes
 /// only a small share of the leader's time.
-const BALANCE_PAUSE: Duration = Duration::from_secs(2);
-const BALANCE_REST: u32 = 100;
+const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
+const BALANCE_IDLE_FACTOR: u32 = 100;
 
 /// Maximum number of steps per plan: few enough to apply within a heartbeat, and enough to amortize the
 /// planner's scan of all tasks.
-const STEPS_MAX: usize = 2_000;
+const PLAN_STEPS_MAX: usize = 2_000;
 
 /// Maximum number of steps per Raft log entry. Applying that many takes about as long as persisting them.
-const STEPS_TOGETHER: usize = 250;
+const STEPS_PER_ENTRY: usize = 250;
 
 /// Timeout for fetching the log tail of a failed task. The leader loop is blocked meanwhile.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(500);
+const LOG_TAIL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of lines and characters kept from the log of a failed task.
-const LAST_LINES: u64 = 10;
-const LAST_LETTERS: usize = 2_000;
+const LOG_TAIL_LINES: u64 = 10;
+const LOG_TAIL_CHARS: usize = 2_000;
 
 /// Runs the leader loop whenever this scheduler is the leader. Returns when the Raft replica stops.
 pub async fn run(
     cluster: Cluster,
-    contacts: Contacts,
-    transfers: Transfers,
-    agents: Agents,
-    planning: Config,
-    pull: Pull,
+    contacts: SessionRegistry,
+    transfers: ProgressTracker,
+    agents: AgentChannels,
+    planning: PlannerConfig,
+    pull: ImagePuller,
 ) {
-    let planning = Config { steps_max: STEPS_MAX, ..planning };
-    let mut standing = cluster.handle().subscribe_standing();
+    let planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..planning };
+    let mut raft_status = cluster.handle().subscribe_status();
     loop {
-        let Ok(term) = standing.wait_for(|standing| standing.leads).await.map(|standing| standing.term)
+        let Ok(term) = raft_status
+            .wait_for(|raft_status| raft_status.is_leader)
+            .await
+            .map(|raft_status| raft_status.term)
         else {
             return;
         };
@@ -73,7 +76,7 @@ pub async fn run(
             continue;
         }
         tracing::info!(term, "acquired leadership");
-        contacts.begin_term(cluster.handle().view(Duties::of));
+        contacts.begin_term(cluster.handle().view(CheckpointAssignments::of));
         let leader = Leader {
             cluster: &cluster,
             contacts: &contacts,
@@ -82,7 +85,7 @@ pub async fn run(
             planning: &planning,
             term,
         };
-        leader.lead(&mut standing, Prepulls::new(pull.clone())).await;
+        leader.lead(&mut raft_status, Prepulls::new(pull.clone())).await;
         contacts.end_term();
         transfers.clear();
         cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
@@ -92,30 +95,34 @@ pub async fn run(
 
 struct Leader<'a> {
     cluster: &'a Cluster,
-    contacts: &'a Contacts,
-    transfers: &'a Transfers,
-    agents: &'a Agents,
-    planning: &'a Config,
+    contacts: &'a SessionRegistry,
+    transfers: &'a ProgressTracker,
+    agents: &'a AgentChannels,
+    planning: &'a PlannerConfig,
     term: u64,
 }
 
 impl Leader<'_> {
-    async fn lead(&self, standing: &mut watch::Receiver<Standing>, mut prepulls: Prepulls) {
+    async fn lead(&self, raft_status: &mut watch::Receiver<RaftStatus>, mut prepulls: Prepulls) {
         let mut applied = self.cluster.handle().subscribe_applied();
-        let (elected, mut next_look) = (Instant::now(), Instant::now());
+        let (elected, mut next_check) = (Instant::now(), Instant::now());
         let mut planning = self.planning.clone();
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
-        let mut next_round = elected + BALANCE_PAUSE;
-        while self.leads(standing) {
+        let mut next_round = elected + BALANCE_INTERVAL;
+        while self.is_leading(raft_status) {
             applied.borrow_and_update();
-            let began = Instant::now();
+            let started = Instant::now();
             let mut steps = Vec::new();
-            let pause = if elected.elapsed() < EARLY { EARLY_LOOK } else { LOOK };
-            if next_look <= began {
-                let heard = self.cluster.handle().view(|state| self.contacts.look(state));
-                planning.silent = heard.silent;
-                steps.extend(heard.verdicts.into_iter().map(of_verdict));
-                next_look = began + pause;
+            let pause = if elected.elapsed() < POST_ELECTION_PERIOD {
+                POST_ELECTION_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            };
+            if next_check <= started {
+                let liveness = self.cluster.handle().view(|state| self.contacts.check_liveness(state));
+                planning.silent = liveness.silent;
+                steps.extend(liveness.verdicts.into_iter().map(liveness_step));
+                next_check = started + pause;
             }
             self.cluster.handle().view(|state| {
                 steps.extend(
@@ -124,14 +131,16 @@ impl Leader<'_> {
             });
             // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or
             // when it is overdue.
-            if next_round + BALANCE_PAUSE * u32::from(!steps.is_empty()) <= began {
-                let round_began = Instant::now();
+            if next_round + BALANCE_INTERVAL * u32::from(!steps.is_empty()) <= started {
+                let round_started = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
-                next_round =
-                    began + BALANCE_PAUSE.max(round_began.elapsed() * BALANCE_REST).min(5 * BALANCE_PAUSE);
+                next_round = started
+                    + BALANCE_INTERVAL
+                        .max(round_started.elapsed() * BALANCE_IDLE_FACTOR)
+                        .min(5 * BALANCE_INTERVAL);
             }
-            let took = began.elapsed();
-            self.add_last_words(&mut steps).await;
+            let took = started.elapsed();
+            self.attach_log_tails(&mut steps).await;
             if self.propose(steps).await {
                 // Sleep for as long as the state lock was held, so that others can take it.
                 sleep(took).await;
@@ -140,25 +149,25 @@ impl Leader<'_> {
             // Both arms are cancel safe: they only signal a change.
             tokio::select! {
                 _ = timeout(pause, applied.changed()) => sleep(took).await,
-                _ = standing.changed() => {}
+                _ = raft_status.changed() => {}
             }
         }
     }
 
-    fn leads(&self, standing: &mut watch::Receiver<Standing>) -> bool {
-        let standing = *standing.borrow_and_update();
+    fn is_leading(&self, raft_status: &mut watch::Receiver<RaftStatus>) -> bool {
+        let raft_status = *raft_status.borrow_and_update();
         let is_held = self.cluster.handle().view(|state| state.identity().hold().is_some());
-        standing.leads && standing.term == self.term && !is_held
+        raft_status.is_leader && raft_status.term == self.term && !is_held
     }
 
-    fn plan(&self, state: &State, planning: &Config) -> Vec<Step> {
-        self.transfers.keep(|id| state.migration(id).is_some_and(dray_model::Migration::has_progress));
+    fn plan(&self, state: &State, planning: &PlannerConfig) -> Vec<PlanStep> {
+        self.transfers.retain(|id| state.migration(id).is_some_and(dray_model::Migration::has_progress));
         plan(state, self.cluster.handle().now_ms(state), planning).steps
     }
 
     /// Runs one load balancing round. Placement and drains use the round's node loads until the next round.
-    fn balance(&self, balancer: &mut Balancer, planning: &mut Config) -> Vec<Step> {
-        let began = Instant::now();
+    fn balance(&self, balancer: &mut Balancer, planning: &mut PlannerConfig) -> Vec<PlanStep> {
+        let started = Instant::now();
         planning.loads = Arc::new(self.cluster.with_metrics(|state, metrics, now_ms| {
             metrics.prune(state);
             metrics.loads(state, now_ms)
@@ -166,30 +175,31 @@ impl Leader<'_> {
         let handle = self.cluster.handle();
         let ops = handle.view(|state| balancer.round(state, &planning.loads, handle.now_ms(state)));
         tracing::debug!(
-            took_ms = began.elapsed().as_millis(),
+            took_ms = started.elapsed().as_millis(),
             tasks = planning.loads.tasks.len(),
             "balancing round"
         );
-        ops.into_iter().map(|op| Step { op, reason: "load balancing".into() }).collect()
+        ops.into_iter().map(|op| PlanStep { op, reason: "load balancing".into() }).collect()
     }
 
     /// Attaches the task's last log lines to each rolling update or job failure, because the task and its log
     /// are about to be replaced.
-    async fn add_last_words(&self, steps: &mut [Step]) {
+    async fn attach_log_tails(&self, steps: &mut [PlanStep]) {
         for step in steps {
-            let (Op::FailUpdate { failure, .. } | Op::EndRun { failure: Some(failure), .. }) = &mut step.op
+            let (Op::FailUpdate { failure, .. } | Op::FinishRun { failure: Some(failure), .. }) =
+                &mut step.op
             else {
                 continue;
             };
             let node = self.cluster.handle().view(|state| {
                 let task = state.task(&failure.task)?;
                 let node = state.node(task.node.as_ref()?)?;
-                Some((node.name.clone(), node.about.peer_address, failed_container(task)))
+                Some((node.name.clone(), node.info.peer_address, failed_container(task)))
             });
             let Some((node, address, container)) = node else { continue };
-            let reading = last_words(self.agents, &node, address, (&failure.task, container));
-            match timeout(LAST_WORDS_TIMEOUT, reading).await {
-                Ok(Ok(said)) => failure.said = said,
+            let reading = fetch_log_tail(self.agents, &node, address, (&failure.task, container));
+            match timeout(LOG_TAIL_TIMEOUT, reading).await {
+                Ok(Ok(tail)) => failure.last_logs = tail,
                 Ok(Err(error)) => {
                     tracing::info!(task = %failure.task, %error, "failed to read the last log lines of a failed task")
                 }
@@ -202,12 +212,12 @@ impl Leader<'_> {
 
     /// Proposes all steps in order and waits for the results. Returns whether any step took effect. If none
     /// did, the same plan would be rejected again.
-    async fn propose(&self, steps: Vec<Step>) -> bool {
+    async fn propose(&self, steps: Vec<PlanStep>) -> bool {
         steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
-        let proposals = together(steps).into_iter().map(|op| async move {
-            let applied = self.cluster.propose_here(Command::new(0, op)).await;
+        let proposals = batch_steps(steps).into_iter().map(|op| async move {
+            let applied = self.cluster.propose_local(Command::new(0, op)).await;
             match applied.map(|applied| applied.result) {
-                Ok(Ok(Reply::Steps { done })) => done > 0,
+                Ok(Ok(Reply::Batch { done })) => done > 0,
                 Ok(Ok(_)) => true,
                 Ok(Err(refusal)) => {
                     tracing::debug!(%refusal, "plan step rejected because the state has changed");
@@ -239,8 +249,8 @@ fn failed_container(task: &dray_model::Task) -> String {
 
 /// Fetches the last lines of a container's log. Falls back to the previous run's log if the current one is
 /// empty.
-async fn last_words(
-    agents: &Agents,
+async fn fetch_log_tail(
+    agents: &AgentChannels,
     node: &NodeName,
     address: SocketAddr,
     (task, container): (&TaskId, String),
@@ -249,37 +259,37 @@ async fn last_words(
         let request = LogsRequest {
             task: task.to_string(),
             container: container.clone(),
-            tail_lines: Some(LAST_LINES),
+            tail_lines: Some(LOG_TAIL_LINES),
             previous,
             ..LogsRequest::default()
         };
-        let mut answers = agents.of(node, address)?.logs(request).await?.into_inner();
-        let mut said = String::new();
-        while let Some(answer) = answers.message().await? {
-            answer.lines.iter().for_each(|line| said.push_str(&String::from_utf8_lossy(&line.text)));
+        let mut responses = agents.peer_client(node, address)?.logs(request).await?.into_inner();
+        let mut tail = String::new();
+        while let Some(answer) = responses.message().await? {
+            answer.lines.iter().for_each(|line| tail.push_str(&String::from_utf8_lossy(&line.text)));
         }
-        if !said.trim().is_empty() {
+        if !tail.trim().is_empty() {
             let from =
-                said.char_indices().rev().map(|(at, _)| at).take(LAST_LETTERS).last().unwrap_or_default();
-            return Ok(said.split_off(from).trim_end().to_owned());
+                tail.char_indices().rev().map(|(at, _)| at).take(LOG_TAIL_CHARS).last().unwrap_or_default();
+            return Ok(tail.split_off(from).trim_end().to_owned());
         }
     }
     Ok(String::new())
 }
 
-fn of_verdict(op: Op) -> Step {
-    Step { op, reason: "node liveness".into() }
+fn liveness_step(op: Op) -> PlanStep {
+    PlanStep { op, reason: "node liveness".into() }
 }
 
-/// Batches plan steps into Raft log entries of at most `STEPS_TOGETHER` steps each.
-fn together(steps: Vec<Step>) -> Vec<Op> {
+/// Batches plan steps into Raft log entries of at most `STEPS_PER_ENTRY` steps each.
+fn batch_steps(steps: Vec<PlanStep>) -> Vec<Op> {
     let mut ops = steps.into_iter().map(|step| step.op);
     let mut entries = Vec::new();
     loop {
-        let steps: Vec<Op> = ops.by_ref().take(STEPS_TOGETHER).collect();
+        let steps: Vec<Op> = ops.by_ref().take(STEPS_PER_ENTRY).collect();
         if steps.is_empty() {
             return entries;
         }
-        entries.push(Op::Steps { steps });
+        entries.push(Op::Batch { steps });
     }
 }

@@ -1,38 +1,38 @@
 //! The scheduler daemon. Runs the pure logic of `scheduler-core` with a disk, a clock and the network.
 //!
 //! ```text
-//! users, agents, schedulers -> server -> api, session, places, schedulers
+//! users, agents, schedulers -> server -> api, session, endpoints, schedulers
 //!                                          -> cluster -> raft -> scheduler-core
 //!                                             leader  ->
 //! ```
 //!
 //! # Modules
 //!
-//! Each module in `src` may depend only on the modules below it in this list. `tests/rooms` enforces this.
+//! From the highest layer to the lowest:
 //!
 //! ```text
-//! app         startup, wiring and graceful shutdown
-//! server      the TCP and Unix socket listeners
-//! session     agent sessions: status reports in, assignments out
-//! places      streams endpoint locations and the catalog to nodes
-//! api         the user API: workloads, tasks, nodes, migrations, checkpoints, images
-//! schedulers  RPCs between schedulers
-//! bootstrap   initializes a new cluster
-//! leader      the leader's planning loop
-//! prepull     pulls the images of a cron job before each run
-//! herald      wakes the agent sessions that a state change affects
-//! upgrade     raises the cluster version once all schedulers and agents support it
-//! timing      refuses to start if another scheduler has different lease settings
-//! transfers   progress of running migrations, shown to users
-//! usage       gives every scheduler access to the leader's usage metrics
-//! contacts    registry of agent sessions and their last heartbeats
-//! agents      gRPC channels to node agents
-//! cluster     reads and writes the replicated state, forwarding to the leader
-//! raft        the Raft voter: on-disk log, host thread and peer transport
-//! vault       encrypts and decrypts secret values
-//! auth        authentication and authorization
-//! config      the configuration file
-//! telemetry   logging setup
+//! app               startup, wiring and graceful shutdown
+//! server            the TCP and Unix socket listeners
+//! session           agent sessions: status reports in, assignments out
+//! endpoints         streams endpoint locations and the catalog to nodes
+//! api               the user API: workloads, tasks, nodes, migrations, checkpoints, images
+//! schedulers        RPCs between schedulers
+//! bootstrap         initializes a new cluster
+//! leader            the leader's planning loop
+//! prepull           pulls the images of a cron job before each run
+//! notifier          wakes the agent sessions that a state change affects
+//! upgrade           raises the cluster version once all schedulers and agents support it
+//! timing            refuses to start if another scheduler has different lease settings
+//! transfers         progress of running migrations, shown to users
+//! usage             gives every scheduler access to the leader's usage metrics
+//! session_registry  registry of agent sessions and their last heartbeats
+//! agents            gRPC channels to node agents
+//! cluster           reads and writes the replicated state, forwarding to the leader
+//! raft              the Raft voter: on-disk log, host thread and peer transport
+//! vault             encrypts and decrypts secret values
+//! auth              authentication and authorization
+//! config            the configuration file
+//! telemetry         logging setup
 //! ```
 
 #![forbid(unsafe_code)]
@@ -44,15 +44,15 @@ pub mod auth;
 pub mod bootstrap;
 pub mod cluster;
 pub mod config;
-pub mod contacts;
-pub mod herald;
+pub mod endpoints;
 pub mod leader;
-pub mod places;
+pub mod notifier;
 pub mod prepull;
 pub mod raft;
 pub mod schedulers;
 pub mod server;
 pub mod session;
+pub mod session_registry;
 pub mod telemetry;
 pub mod timing;
 pub mod transfers;

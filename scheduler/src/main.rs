@@ -18,7 +18,7 @@ struct Args {
 }
 
 /// Number of worker threads for traffic between schedulers. One of them may be busy with a snapshot.
-const LINK_THREADS: usize = 2;
+const RAFT_THREADS: usize = 2;
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
@@ -27,11 +27,13 @@ fn main() -> anyhow::Result<()> {
     // A core dump would contain the key that encrypts all secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;
     let config = Config::load(&args.config)?;
-    let links = Builder::new_multi_thread()
-        .worker_threads(LINK_THREADS)
+    let raft_runtime = Builder::new_multi_thread()
+        .worker_threads(RAFT_THREADS)
         .thread_name("links")
         .enable_all()
         .build()
         .context("failed to start the async runtime for Raft traffic")?;
-    Runtime::new().context("failed to start the main async runtime")?.block_on(app::run(config, links.handle()))
+    Runtime::new()
+        .context("failed to start the main async runtime")?
+        .block_on(app::run(config, raft_runtime.handle()))
 }

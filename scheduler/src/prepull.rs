@@ -6,7 +6,7 @@ use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use scheduler_core::plan::Step;
+use scheduler_core::plan::PlanStep;
 use scheduler_core::{Op, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,26 +20,26 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A callback that pulls an image into the cluster. The error is a message for the user.
-pub type Pull = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub type ImagePuller = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// The completion time and result of the pulls for one run.
-type Pulled = (Instant, Result<(), String>);
+type PullOutcome = (Instant, Result<(), String>);
 
 /// The image pulls for cron job runs that are in progress during one leadership term.
 pub(crate) struct Prepulls {
-    pull: Pull,
-    under_way: BTreeMap<WorkloadName, AbortOnDropHandle<Pulled>>,
+    pull: ImagePuller,
+    in_progress: BTreeMap<WorkloadName, AbortOnDropHandle<PullOutcome>>,
 }
 
 impl Prepulls {
-    pub(crate) fn new(pull: Pull) -> Prepulls {
-        Prepulls { pull, under_way: BTreeMap::new() }
+    pub(crate) fn new(pull: ImagePuller) -> Prepulls {
+        Prepulls { pull, in_progress: BTreeMap::new() }
     }
 
     /// Filters a plan step: holds back the start of a run while its images are being pulled, and skips the
     /// run if a pull failed.
-    pub(crate) fn admit(&mut self, state: &State, step: Step) -> Option<Step> {
-        let Op::BeginRun { workload, due_ms } = &step.op else { return Some(step) };
+    pub(crate) fn admit(&mut self, state: &State, step: PlanStep) -> Option<PlanStep> {
+        let Op::StartRun { workload, due_ms } = &step.op else { return Some(step) };
         let containers = state.workload(workload)?.spec.template.containers.iter();
         let always = containers.filter(|container| container.image_pull_policy == PullPolicy::Always);
         let images: Vec<String> = always.map(|container| container.image.clone()).collect();
@@ -47,7 +47,7 @@ impl Prepulls {
             return Some(step);
         }
         let Err(why) = self.poll(workload, images)? else { return Some(step) };
-        Some(Step {
+        Some(PlanStep {
             op: Op::SkipRun { workload: workload.clone(), due_ms: *due_ms, why: why.clone() },
             reason: why,
         })
@@ -56,14 +56,14 @@ impl Prepulls {
     /// Starts or polls the pull of a workload's images. Returns `None` while the pull is in progress.
     fn poll(&mut self, workload: &WorkloadName, images: Vec<String>) -> Option<Result<(), String>> {
         let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images)));
-        let joined = self.under_way.entry(workload.clone()).or_insert_with(start).now_or_never()?;
-        self.under_way.remove(workload);
+        let joined = self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;
+        self.in_progress.remove(workload);
         let (ended, result) = joined.ok()?;
         (ended.elapsed() <= RESULT_AGE_MAX).then_some(result)
     }
 }
 
-async fn pull_all(pull: Pull, images: Vec<String>) -> Pulled {
+async fn pull_all(pull: ImagePuller, images: Vec<String>) -> PullOutcome {
     let pulling = async {
         for image in images {
             pull(image.clone())

@@ -1,20 +1,20 @@
 //! The `Raft` gRPC service, which schedulers call on each other.
 
 use crate::auth;
-use crate::bootstrap::found_here;
+use crate::bootstrap::bootstrap_local;
 use crate::cluster::{Cluster, ProposeError};
-use crate::raft::host::{Applied, Handle};
-use crate::raft::transport::FRAME_MAX;
-use crate::transfers::{Transfers, tell};
+use crate::raft::host::{AppliedCommand, RaftHandle};
+use crate::raft::transport::FRAME_BYTES_MAX;
+use crate::transfers::{ProgressTracker, stream_to_follower};
 use dray_proto::status::not_leader;
 use dray_proto::v1::raft_server::{Raft, RaftServer};
 use dray_proto::v1::{
-    FoundRequest, FoundResponse, KnownUsage, ProposeRequest, ProposeResponse, RaftFrame, RaftSendResponse,
-    ReadIndexRequest, ReadIndexResponse, SchedulerStatus, StandingRequest, TransferProgress,
-    TransfersRequest, UsageRequest,
+    InitializeRequest, InitializeResponse, NodeUsageReport, ProposeRequest, ProposeResponse, RaftFrame,
+    RaftSendResponse, RaftStatusRequest, ReadIndexRequest, ReadIndexResponse, SchedulerStatus,
+    TransferProgress, TransfersRequest, UsageRequest,
 };
 use scheduler_core::codec::{decode_command, encode_result};
-use scheduler_core::replica::Founding;
+use scheduler_core::replica::BootstrapMembers;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
@@ -25,23 +25,23 @@ use tonic::{Request, Response, Status, Streaming};
 #[derive(Debug, Clone)]
 pub struct RaftService {
     cluster: Cluster,
-    transfers: Transfers,
+    transfers: ProgressTracker,
 }
 
 impl RaftService {
     /// Returns the tonic server, which rejects requests from non-voters before reading their messages.
     pub fn server(
         cluster: Cluster,
-        transfers: Transfers,
+        transfers: ProgressTracker,
     ) -> InterceptedService<RaftServer<RaftService>, RaftService> {
         let service = RaftService { cluster, transfers };
         InterceptedService::new(
-            RaftServer::new(service.clone()).max_decoding_message_size(FRAME_MAX),
+            RaftServer::new(service.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
             service,
         )
     }
 
-    fn handle(&self) -> &Handle {
+    fn handle(&self) -> &RaftHandle {
         self.cluster.handle()
     }
 }
@@ -60,7 +60,7 @@ impl Interceptor for RaftService {
 #[tonic::async_trait]
 impl Raft for RaftService {
     type TransfersStream = ReceiverStream<Result<TransferProgress, Status>>;
-    type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<KnownUsage, Status>>>;
+    type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<NodeUsageReport, Status>>>;
 
     async fn send(
         &self,
@@ -76,13 +76,13 @@ impl Raft for RaftService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
         let command = decode_command(&request.into_inner().command);
         let command = command.map_err(|e| ProposeError::Malformed(e.to_string()))?;
-        let Applied { result, index } = self.cluster.propose_here(command).await?;
+        let AppliedCommand { result, index } = self.cluster.propose_local(command).await?;
         let outcome = encode_result(&result).map_err(ProposeError::from)?.into();
         Ok(Response::new(ProposeResponse { outcome, index }))
     }
 
     async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexResponse>, Status> {
-        let index = self.cluster.read_index_here().await?;
+        let index = self.cluster.local_read_index().await?;
         Ok(Response::new(ReadIndexResponse { index }))
     }
 
@@ -90,25 +90,28 @@ impl Raft for RaftService {
         &self,
         _: Request<TransfersRequest>,
     ) -> Result<Response<Self::TransfersStream>, Status> {
-        if !self.handle().standing().leads {
+        if !self.handle().status().is_leader {
             return Err(not_leader(self.cluster.leader_address().as_deref()));
         }
         let (to, messages) = mpsc::channel(1);
-        tokio::spawn(tell(self.cluster.clone(), self.transfers.clone(), to));
+        tokio::spawn(stream_to_follower(self.cluster.clone(), self.transfers.clone(), to));
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<Self::UsageStream>, Status> {
-        let known = crate::usage::known(&self.cluster, request.into_inner());
+        let known = crate::usage::usage_response(&self.cluster, request.into_inner());
         Ok(Response::new(tokio_stream::iter(known.into_iter().map(Ok).collect::<Vec<_>>())))
     }
 
-    async fn found(&self, request: Request<FoundRequest>) -> Result<Response<FoundResponse>, Status> {
-        found_here(&self.cluster, Founding(request.into_inner().nonces)).await?;
-        Ok(Response::new(FoundResponse {}))
+    async fn initialize(
+        &self,
+        request: Request<InitializeRequest>,
+    ) -> Result<Response<InitializeResponse>, Status> {
+        bootstrap_local(&self.cluster, BootstrapMembers(request.into_inner().nonces)).await?;
+        Ok(Response::new(InitializeResponse {}))
     }
 
-    async fn standing(&self, _: Request<StandingRequest>) -> Result<Response<SchedulerStatus>, Status> {
-        Ok(Response::new(self.cluster.status_here()))
+    async fn raft_status(&self, _: Request<RaftStatusRequest>) -> Result<Response<SchedulerStatus>, Status> {
+        Ok(Response::new(self.cluster.local_status()))
     }
 }

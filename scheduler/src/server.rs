@@ -1,15 +1,15 @@
 //! The listeners: TCP with mutual TLS for all clients, and a Unix socket for the machine's root user.
 
-use crate::api::{Api, SHORT_REQUEST_MAX};
+use crate::api::{Api, SHORT_REQUEST_BYTES_MAX};
 use crate::auth::nodes_only;
 use crate::cluster::Cluster;
-use crate::contacts::Contacts;
-use crate::places::PlacesService;
+use crate::endpoints::EndpointsService;
 use crate::schedulers::RaftService;
-use crate::session::Sessions;
-use crate::transfers::Transfers;
+use crate::session::SessionService;
+use crate::session_registry::SessionRegistry;
+use crate::transfers::ProgressTracker;
 use anyhow::{Context, Result, bail};
-use dray_proto::accept::Doors;
+use dray_proto::accept::AcceptQueues;
 use dray_proto::tls::Credentials;
 use dray_proto::v1::DESCRIPTORS;
 use futures::FutureExt as _;
@@ -33,18 +33,18 @@ const STREAMS_MAX: u32 = 1024;
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Size of the TCP listen backlog.
-const CALLERS_MAX: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// The dependencies of the scheduler's gRPC services.
 pub struct Services {
     /// The replicated cluster state.
     pub cluster: Cluster,
     /// The registry of agent sessions.
-    pub contacts: Contacts,
+    pub contacts: SessionRegistry,
     /// Progress of running migrations.
-    pub transfers: Transfers,
+    pub transfers: ProgressTracker,
     /// The service that streams endpoint locations to nodes.
-    pub places: PlacesService,
+    pub endpoints: EndpointsService,
     /// TLS credentials for serving and for calls to agents.
     pub credentials: Credentials,
 }
@@ -55,30 +55,30 @@ impl Services {
     ///
     /// # Errors
     /// Fails if the address can't be bound.
-    pub fn on_tcp(
+    pub fn serve_tcp(
         &self,
         listen: SocketAddr,
-        links: &Handle,
+        raft_runtime: &Handle,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
-        let doors = Doors { schedulers, others };
+        let queues = AcceptQueues { schedulers, others };
         let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
-        let accepting = self.credentials.accept(listener, doors).context("failed to set up TLS")?;
+        let accepting = self.credentials.accept(listener, queues).context("failed to set up TLS")?;
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
-        let sessions = Sessions::server(cluster(), self.contacts.clone(), transfers());
+        let sessions = SessionService::server(cluster(), self.contacts.clone(), transfers());
         builder.add_service(InterceptedService::new(sessions, nodes_only));
         builder.add_service(RaftService::server(cluster(), transfers()));
-        builder.add_service(InterceptedService::new(self.places.server(), nodes_only));
+        builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
         let routes = builder.routes();
         let stop = stop.shared();
         let serve = |callers| {
             let served = server().add_routes(routes.clone());
             served.serve_with_incoming_shutdown(ReceiverStream::new(callers), stop.clone())
         };
-        let (to_schedulers, to_others) = (links.spawn(serve(from_schedulers)), serve(from_others));
+        let (to_schedulers, to_others) = (raft_runtime.spawn(serve(from_schedulers)), serve(from_others));
         Ok(async move {
             tokio::select! {
                 served = to_others => served.context("failed to serve TCP connections")?,
@@ -92,7 +92,7 @@ impl Services {
     ///
     /// # Errors
     /// Fails if the socket can't be created or is in use by another process.
-    pub fn on_unix(
+    pub fn serve_unix(
         &self,
         path: &Path,
         stop: impl Future<Output = ()> + Send + 'static,
@@ -114,8 +114,8 @@ impl Services {
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .build_v1()
             .context("failed to set up gRPC reflection")?;
-        builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_MAX));
-        builder.add_service(reflection.max_decoding_message_size(SHORT_REQUEST_MAX));
+        builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
+        builder.add_service(reflection.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
         Api::new(cluster, self.credentials.clone(), transfers).add_to(&mut builder);
         Ok(builder)
@@ -136,7 +136,7 @@ fn listen_on(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(CALLERS_MAX)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Binds the Unix socket, replacing a stale one. The socket is created under a temporary name, so it never
@@ -152,7 +152,8 @@ fn bind(path: &Path) -> Result<UnixListener> {
         }
         Ok(()) | Err(_) => {}
     }
-    let listener = UnixListener::bind(&new).with_context(|| format!("failed to listen on {}", new.display()))?;
+    let listener =
+        UnixListener::bind(&new).with_context(|| format!("failed to listen on {}", new.display()))?;
     std::fs::set_permissions(&new, Permissions::from_mode(0o600))
         .and_then(|()| std::fs::rename(&new, path))
         .with_context(|| format!("failed to create socket {}", path.display()))?;

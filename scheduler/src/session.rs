@@ -9,23 +9,23 @@ mod admit;
 mod attached;
 mod reports;
 
-use crate::api::error::of_refusal;
+use crate::api::error::refusal_status;
 use crate::auth;
 use crate::cluster::Cluster;
-use crate::contacts::{Calls, Contacts};
-use crate::raft::host::Standing;
-use crate::transfers::Transfers;
-use crate::upgrade::{Protocols, check_agent};
-use attached::Attached;
+use crate::raft::host::RaftStatus;
+use crate::session_registry::{SessionRegistry, SessionSignals};
+use crate::transfers::ProgressTracker;
+use crate::upgrade::{ProtocolRange, check_agent};
+use attached::ActiveSession;
 use dray_model::NodeName;
-use dray_model::node::About;
+use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
-use scheduler_core::{Command, Level, Op, Reply, State};
+use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -37,44 +37,44 @@ use wire::agent_session_server::{AgentSession, AgentSessionServer};
 use wire::scheduler_message::Message;
 
 /// Timeout for an agent's initial `Hello` message.
-const HELLO: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an attaching agent is kept waiting for a leader election. Shorter than the agent's own timeout.
-const ELECTION: Duration = Duration::from_secs(2);
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of messages queued for a slow agent.
-const QUEUE: usize = 64;
+const SESSION_QUEUE_LEN: usize = 64;
 /// Maximum size of a session message from an agent.
-const MESSAGE_MAX: usize = 8 << 20;
+const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of an agent's `Hello`, whose node description is stored in the replicated state.
 const HELLO_BYTES_MAX: usize = 256 << 10;
 
 /// The `AgentSession` gRPC service, to which node agents attach.
 #[derive(Debug, Clone)]
-pub struct Sessions {
+pub struct SessionService {
     cluster: Cluster,
-    contacts: Contacts,
-    transfers: Transfers,
+    contacts: SessionRegistry,
+    transfers: ProgressTracker,
 }
 
-impl Sessions {
+impl SessionService {
     /// Returns the tonic server for this service.
     pub fn server(
         cluster: Cluster,
-        contacts: Contacts,
-        transfers: Transfers,
-    ) -> AgentSessionServer<Sessions> {
-        AgentSessionServer::new(Sessions { cluster, contacts, transfers })
-            .max_decoding_message_size(MESSAGE_MAX)
+        contacts: SessionRegistry,
+        transfers: ProgressTracker,
+    ) -> AgentSessionServer<SessionService> {
+        AgentSessionServer::new(SessionService { cluster, contacts, transfers })
+            .max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
     }
 
     /// Fails unless this scheduler is the leader. Waits briefly for an ongoing election, so that thousands of
     /// agents don't have to poll.
-    async fn check_leads(&self) -> Result<(), Status> {
+    async fn ensure_leader(&self) -> Result<(), Status> {
         let is_decided =
-            |now: &Standing| now.leads || now.leader.is_some_and(|leader| leader != self.cluster.id());
-        let mut standing = self.cluster.handle().subscribe_standing();
+            |now: &RaftStatus| now.is_leader || now.leader.is_some_and(|leader| leader != self.cluster.id());
+        let mut raft_status = self.cluster.handle().subscribe_status();
         // On timeout, the check below returns the error.
-        let _ = timeout(ELECTION, standing.wait_for(is_decided)).await;
-        if self.cluster.handle().standing().leads {
+        let _ = timeout(ELECTION_WAIT, raft_status.wait_for(is_decided)).await;
+        if self.cluster.handle().status().is_leader {
             Ok(())
         } else {
             Err(not_leader(self.cluster.leader_address().as_deref()))
@@ -85,21 +85,21 @@ impl Sessions {
     async fn register(
         &self,
         name: &NodeName,
-        about: About,
-        protocol: Protocols,
+        about: NodeInfo,
+        protocol: ProtocolRange,
     ) -> Result<Attachment, Status> {
-        let level = self.cluster.handle().view(State::level);
+        let level = self.cluster.handle().view(State::cluster_version);
         check_agent(name, &protocol, level)?;
-        let op = Op::RegisterNode { name: name.clone(), about: Box::new(about) };
-        let applied = self.cluster.propose_here(Command::new(0, op)).await?;
-        let Reply::Session { session } = applied.result.map_err(of_refusal)? else {
+        let op = Op::RegisterNode { name: name.clone(), info: Box::new(about) };
+        let applied = self.cluster.propose_local(Command::new(0, op)).await?;
+        let Reply::Session { session } = applied.result.map_err(refusal_status)? else {
             return Err(Status::internal("node registration did not return a session"));
         };
         self.cluster.handle().wait_applied(applied.index).await;
         let leader = || not_leader(self.cluster.leader_address().as_deref());
-        let calls = self.contacts.registered(name, session, *protocol.end()).ok_or_else(leader)?;
+        let signals = self.contacts.register(name, session, *protocol.end()).ok_or_else(leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
-        Ok(Attachment { session, level, welcome, calls })
+        Ok(Attachment { session, level, welcome, signals })
     }
 
     /// Records volumes on the node's disk that the state doesn't know. Must complete before the agent can
@@ -116,7 +116,7 @@ impl Sessions {
             })
             .collect();
         if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
-            self.cluster.propose_here(Command::new(0, op)).await?.result.map_err(of_refusal)?;
+            self.cluster.propose_local(Command::new(0, op)).await?.result.map_err(refusal_status)?;
         }
         Ok(())
     }
@@ -137,13 +137,13 @@ impl Sessions {
 struct Attachment {
     session: u64,
     /// The cluster version, read just before the registration.
-    level: Level,
+    level: ClusterVersion,
     welcome: wire::Welcome,
-    calls: Calls,
+    signals: SessionSignals,
 }
 
 #[tonic::async_trait]
-impl AgentSession for Sessions {
+impl AgentSession for SessionService {
     type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
 
     async fn attach(
@@ -160,27 +160,27 @@ impl AgentSession for Sessions {
             return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
         }
         self.admit(&name, seen).await?;
-        let Attachment { session, level, welcome, calls } = self.register(&name, about, protocol).await?;
+        let Attachment { session, level, welcome, signals } = self.register(&name, about, protocol).await?;
         self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
-        let (queue, answers) = mpsc::channel(QUEUE);
+        let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
         // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(welcome));
-        let attached = Attached::new((name, session, level), self.clone(), queue);
-        tokio::spawn(attached.run(messages, calls));
-        Ok(Response::new(ReceiverStream::new(answers)))
+        let attached = ActiveSession::new((name, session, level), self.clone(), queue);
+        tokio::spawn(attached.run(messages, signals));
+        Ok(Response::new(ReceiverStream::new(responses)))
     }
 }
 
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
-    let first = timeout(HELLO, messages.message()).await;
+    let first = timeout(HELLO_TIMEOUT, messages.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent's hello"))??;
     match first.and_then(|first| first.message) {
         Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
-            Err(Invalid::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
+            Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
         }
         Some(Hello(hello)) => Ok(hello),
-        Some(_) | None => Err(Invalid::field("hello", "must be the first message").into()),
+        Some(_) | None => Err(ValidationError::field("hello", "must be the first message").into()),
     }
 }

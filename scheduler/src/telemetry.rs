@@ -20,10 +20,10 @@ pub fn install() {
 
 /// Returns the slog logger for the `raft` crate. Filters by level, because the bridge to `tracing` doesn't.
 pub fn raft_logger() -> Logger {
-    Logger::root(Filter::new(TracingSlogDrain, is_wanted).fuse(), slog::o!())
+    Logger::root(Filter::new(TracingSlogDrain, is_enabled).fuse(), slog::o!())
 }
 
-fn is_wanted(record: &Record<'_>) -> bool {
+fn is_enabled(record: &Record<'_>) -> bool {
     match record.level() {
         slog::Level::Critical | slog::Level::Error => true,
         slog::Level::Warning => tracing::enabled!(target: "raft", tracing::Level::WARN),

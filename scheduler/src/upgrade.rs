@@ -3,24 +3,24 @@
 //! The leader queries the schedulers for their versions, and learns the agents' versions from their sessions.
 //! An unreachable scheduler, or a ready node that hasn't reattached, blocks the upgrade.
 
-use crate::cluster::{Cluster, holds_back};
-use crate::contacts::Contacts;
+use crate::cluster::{Cluster, upgrade_blocker};
+use crate::session_registry::SessionRegistry;
 use dray_model::NodeName;
 use dray_proto::status::with_reason;
-use scheduler_core::{Command, Level, Op, State};
+use scheduler_core::{ClusterVersion, Command, Op, State};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
 /// Interval between checks whether the cluster version can be raised.
-const PAUSE: Duration = Duration::from_secs(1);
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The range of agent protocol versions that an agent supports.
-pub type Protocols = RangeInclusive<u32>;
+pub type ProtocolRange = RangeInclusive<u32>;
 
 /// Returns the agent protocol version for a cluster version. The two numbers increase together.
-fn agent_protocol(level: Level) -> u32 {
+fn agent_protocol(level: ClusterVersion) -> u32 {
     level.number()
 }
 
@@ -28,12 +28,12 @@ fn agent_protocol(level: Level) -> u32 {
 ///
 /// # Errors
 /// Fails if the agent is too old or too new. The message names both versions.
-pub fn check_agent(node: &NodeName, speaks: &Protocols, level: Level) -> Result<(), Status> {
+pub fn check_agent(node: &NodeName, supported: &ProtocolRange, level: ClusterVersion) -> Result<(), Status> {
     let needed = agent_protocol(level);
     let (reason, age, nearest) = match needed {
-        _ if speaks.contains(&needed) => return Ok(()),
-        _ if needed > *speaks.end() => ("AgentTooOld", "old", speaks.end()),
-        _ => ("AgentTooNew", "new", speaks.start()),
+        _ if supported.contains(&needed) => return Ok(()),
+        _ if needed > *supported.end() => ("AgentTooOld", "old", supported.end()),
+        _ => ("AgentTooNew", "new", supported.start()),
     };
     let message = format!(
         "the agent on {node} is too {age} for this cluster: it supports version {nearest} of the agent protocol, but the \
@@ -44,11 +44,11 @@ pub fn check_agent(node: &NodeName, speaks: &Protocols, level: Level) -> Result<
 
 /// Raises the cluster version whenever this scheduler is the leader and all members support the next one.
 /// Returns when the Raft replica stops.
-pub async fn run(cluster: Cluster, contacts: Contacts) {
-    let mut standing = cluster.handle().subscribe_standing();
-    while standing.wait_for(|standing| standing.leads).await.is_ok() {
-        if let Some(to) = next_level(&cluster, &contacts).await {
-            match cluster.propose_here(Command::new(0, Op::RaiseLevel { to })).await {
+pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
+    let mut raft_status = cluster.handle().subscribe_status();
+    while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {
+        if let Some(to) = next_cluster_version(&cluster, &contacts).await {
+            match cluster.propose_local(Command::new(0, Op::RaiseClusterVersion { to })).await {
                 Ok(applied) if applied.result.is_ok() => {
                     tracing::info!(level = %to, "raised the cluster version")
                 }
@@ -56,20 +56,20 @@ pub async fn run(cluster: Cluster, contacts: Contacts) {
                 Ok(_) | Err(_) => {}
             }
         }
-        sleep(PAUSE).await;
+        sleep(UPGRADE_CHECK_INTERVAL).await;
     }
 }
 
 /// Returns the next cluster version if all schedulers and agents support it.
-async fn next_level(cluster: &Cluster, contacts: &Contacts) -> Option<Level> {
-    let next = cluster.handle().view(State::level).next();
+async fn next_cluster_version(cluster: &Cluster, contacts: &SessionRegistry) -> Option<ClusterVersion> {
+    let next = cluster.handle().view(State::cluster_version).next();
     let protocol = agent_protocol(next);
-    let is_known_here = holds_back(&cluster.status_here(), next).is_none();
-    if !is_known_here || !cluster.handle().view(|state| contacts.all_know(state, protocol)) {
+    let is_known_here = upgrade_blocker(&cluster.local_status(), next).is_none();
+    if !is_known_here || !cluster.handle().view(|state| contacts.all_support(state, protocol)) {
         return None;
     }
     let schedulers = cluster.statuses().await;
-    schedulers.iter().all(|one| holds_back(one, next).is_none()).then_some(next)
+    schedulers.iter().all(|one| upgrade_blocker(one, next).is_none()).then_some(next)
 }
 
 #[cfg(test)]
@@ -77,21 +77,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_of_another_version_is_refused_with_both_versions() {
+    fn incompatible_agent_error_names_both_versions() {
         let check = |speaks, level| {
             let checked = check_agent(&"node-1".parse().unwrap(), &speaks, level);
             checked.err().map(|refused| refused.message().to_owned()).unwrap_or_default()
         };
         assert_eq!(
-            check(1..=1, Level::FIRST) + &check(1..=2, Level::FIRST) + &check(1..=2, Level::TEST_NEXT),
+            check(1..=1, ClusterVersion::FIRST)
+                + &check(1..=2, ClusterVersion::FIRST)
+                + &check(1..=2, ClusterVersion::TEST_NEXT),
             ""
         );
-        let old = check(1..=1, Level::TEST_NEXT);
+        let old = check(1..=1, ClusterVersion::TEST_NEXT);
         assert!(
             old.contains("too old") && old.contains("version 1 of") && old.contains("version 2;"),
             "{old}"
         );
-        let new = check(2..=3, Level::FIRST);
+        let new = check(2..=3, ClusterVersion::FIRST);
         assert!(
             new.contains("too new") && new.contains("version 2 of") && new.contains("version 1;"),
             "{new}"

@@ -5,9 +5,9 @@ use crate::cluster::Cluster;
 use dray_model::usage::NodeUsage;
 use dray_proto::convert::{report_from_wire, report_with_histories};
 use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{KnownUsage, UsageRequest};
+use dray_proto::v1::{NodeUsageReport, UsageRequest};
 use scheduler_core::State;
-use scheduler_core::load::{Loads, Metrics};
+use scheduler_core::load::{ClusterLoad, Metrics};
 use std::time::Duration;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -16,7 +16,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The level of detail of the usage metrics that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum UsageDetail {
     /// Only [`Metrics::total`].
     Totals,
     Histories,
@@ -26,33 +26,33 @@ pub(crate) enum Detail {
 /// leader doesn't respond.
 pub(crate) async fn with_metrics<T>(
     cluster: &Cluster,
-    detail: Detail,
-    look: impl FnOnce(&State, &Metrics, u64) -> T,
+    detail: UsageDetail,
+    read: impl FnOnce(&State, &Metrics, u64) -> T,
 ) -> T {
     let Some(leader) = cluster.leader_channel() else {
-        return cluster.with_metrics(|state, metrics, now_ms| look(state, metrics, now_ms));
+        return cluster.with_metrics(|state, metrics, now_ms| read(state, metrics, now_ms));
     };
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
     let known = fetched.inspect_err(|error| tracing::warn!(%error, "failed to fetch usage from the leader"));
     cluster.handle().view(|state| {
         let (mut metrics, now_ms) = (Metrics::default(), cluster.handle().now_ms(state));
-        for KnownUsage { node, usage } in known.unwrap_or_default() {
+        for NodeUsageReport { node, usage } in known.unwrap_or_default() {
             if let Some(node) = node.parse().ok().and_then(|name| state.node(&name)) {
                 metrics.record(state, node, report_from_wire(&usage.unwrap_or_default(), now_ms), now_ms);
             }
         }
-        look(state, &metrics, now_ms)
+        read(state, &metrics, now_ms)
     })
 }
 
 /// Returns the current load of all nodes and tasks.
-pub(crate) async fn loads(cluster: &Cluster) -> Loads {
-    with_metrics(cluster, Detail::Histories, |state, metrics, now_ms| metrics.loads(state, now_ms)).await
+pub(crate) async fn loads(cluster: &Cluster) -> ClusterLoad {
+    with_metrics(cluster, UsageDetail::Histories, |state, metrics, now_ms| metrics.loads(state, now_ms)).await
 }
 
-async fn fetch(leader: Channel, detail: Detail) -> Result<Vec<KnownUsage>, Status> {
-    let request = UsageRequest { totals_only: detail == Detail::Totals };
+async fn fetch(leader: Channel, detail: UsageDetail) -> Result<Vec<NodeUsageReport>, Status> {
+    let request = UsageRequest { totals_only: detail == UsageDetail::Totals };
     let (mut stream, mut all) = (RaftClient::new(leader).usage(request).await?.into_inner(), Vec::new());
     while let Some(node) = stream.message().await? {
         all.push(node);
@@ -61,7 +61,7 @@ async fn fetch(leader: Channel, detail: Detail) -> Result<Vec<KnownUsage>, Statu
 }
 
 /// Builds the leader's response to a follower's usage request.
-pub(crate) fn known(cluster: &Cluster, request: UsageRequest) -> Vec<KnownUsage> {
+pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<NodeUsageReport> {
     cluster.with_metrics(|state, metrics, now_ms| {
         let report = |node| match request.totals_only {
             true => Some((&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() }).into()),
@@ -70,7 +70,7 @@ pub(crate) fn known(cluster: &Cluster, request: UsageRequest) -> Vec<KnownUsage>
         state
             .nodes()
             .keys()
-            .filter_map(|node| Some(KnownUsage { usage: Some(report(node)?), node: node.to_string() }))
+            .filter_map(|node| Some(NodeUsageReport { usage: Some(report(node)?), node: node.to_string() }))
             .collect()
     })
 }

@@ -8,7 +8,7 @@
 use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use dray_model::secret::{Entries, Sealed, SecretId, Values, fits_variable};
+use dray_model::secret::{SealedValue, SealedValues, SecretEntries, SecretId, fits_variable};
 use dray_proto::status::with_reason;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
@@ -45,7 +45,7 @@ pub enum VaultError {
     #[error(
         "failed to decrypt {0} with this scheduler's secrets.key; restore the key that encrypted it, or set the value again"
     )]
-    OtherKey(String),
+    WrongKey(String),
 }
 
 impl From<VaultError> for Status {
@@ -73,8 +73,8 @@ impl Vault {
     fn new(key: &[u8]) -> anyhow::Result<Vault> {
         ensure!(key.len() >= KEY_BYTES_MIN, "the key must be at least {KEY_BYTES_MIN} bytes long");
         let derive = |purpose: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
-        let cipher =
-            UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref()).map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
+        let cipher = UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref())
+            .map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
         let nonces = hmac::Key::new(HMAC_SHA256, derive("nonces").as_ref());
         let id = u64::from_le_bytes(prefix(&derive("id")));
         Ok(Vault(Some(Arc::new(Keys { cipher: LessSafeKey::new(cipher), nonces, id }))))
@@ -89,19 +89,19 @@ impl Vault {
     ///
     /// # Errors
     /// Fails if the vault has no key.
-    pub fn seal(&self, id: &SecretId, entries: &Entries) -> Result<Values, VaultError> {
-        self.each(id, entries, |keys, place, value| keys.seal(place, value))
+    pub fn seal(&self, id: &SecretId, entries: &SecretEntries) -> Result<SealedValues, VaultError> {
+        self.map_values(id, entries, |keys, place, value| keys.seal(place, value))
     }
 
     /// Decrypts the values of a secret.
     ///
     /// # Errors
     /// Fails if the vault has no key, or if a value was encrypted with a different key.
-    pub fn open(&self, id: &SecretId, values: &Values) -> Result<Entries, VaultError> {
-        self.each(id, values, Keys::open)
+    pub fn open(&self, id: &SecretId, values: &SealedValues) -> Result<SecretEntries, VaultError> {
+        self.map_values(id, values, Keys::open)
     }
 
-    fn each<A, B>(
+    fn map_values<A, B>(
         &self,
         id: &SecretId,
         values: &BTreeMap<String, A>,
@@ -109,21 +109,21 @@ impl Vault {
     ) -> Result<BTreeMap<String, B>, VaultError> {
         let keys = self.0.as_ref().ok_or(VaultError::NoKey)?;
         let one = |(key, value): (&String, &A)| {
-            let place = format!("{id}/{key}");
-            Ok((key.clone(), convert(keys, &place, value).ok_or(VaultError::OtherKey(place))?))
+            let path = format!("{id}/{key}");
+            Ok((key.clone(), convert(keys, &path, value).ok_or(VaultError::WrongKey(path))?))
         };
         values.iter().map(one).collect()
     }
 }
 
 impl Keys {
-    fn seal(&self, place: &str, value: &[u8]) -> Option<Sealed> {
-        let hash = hmac::sign(&self.nonces, &[place.as_bytes(), b"\0", value].concat());
+    fn seal(&self, path: &str, value: &[u8]) -> Option<SealedValue> {
+        let hash = hmac::sign(&self.nonces, &[path.as_bytes(), b"\0", value].concat());
         let (nonce, mut bytes) = (prefix(&hash), value.to_vec());
         self.cipher
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(place), &mut bytes)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut bytes)
             .ok()?;
-        Some(Sealed {
+        Some(SealedValue {
             ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),
             fingerprint: u64::from_le_bytes(prefix(&hash)),
             needs_file: !fits_variable(value),
@@ -131,11 +131,11 @@ impl Keys {
         })
     }
 
-    fn open(&self, place: &str, sealed: &Sealed) -> Option<Vec<u8>> {
+    fn open(&self, path: &str, sealed: &SealedValue) -> Option<Vec<u8>> {
         let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
         let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        Some(self.cipher.open_in_place(nonce, Aad::from(place), rest).ok()?.to_vec())
+        Some(self.cipher.open_in_place(nonce, Aad::from(path), rest).ok()?.to_vec())
     }
 }
 
@@ -146,12 +146,12 @@ fn prefix<const N: usize>(hash: &hmac::Tag) -> [u8; N] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::secret::Kind;
+    use dray_model::secret::SecretKind;
 
     #[test]
-    fn a_value_opens_only_with_its_key_and_in_its_place() {
-        let id = |name: &str| SecretId { kind: Kind::Secret, name: name.into() };
-        let entries = |value: &str| Entries::from([("password".into(), value.into())]);
+    fn decryption_requires_same_key_and_path() {
+        let id = |name: &str| SecretId { kind: SecretKind::Secret, name: name.into() };
+        let entries = |value: &str| SecretEntries::from([("password".into(), value.into())]);
         let (vault, other) = (Vault::new(&[1; 32]).unwrap(), Vault::new(&[2; 32]).unwrap());
         let seal = |name, value| vault.seal(&id(name), &entries(value)).unwrap();
         let sealed = seal("shop", "hunter2");

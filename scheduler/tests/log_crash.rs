@@ -5,7 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use dray_scheduler::raft::log::Log;
+use dray_scheduler::raft::log::RaftLog;
 use scheduler_core::replica::{LogEntry, Persist};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +16,7 @@ use std::time::Duration;
 const DIRECTORY: &str = "DRAY_TEST_LOG_DIRECTORY";
 const CRASHES: u64 = 40;
 /// Number of entries between snapshots. Small, so that some crashes hit a compaction.
-const COMPACTION: u64 = 37;
+const COMPACTION_INTERVAL: u64 = 37;
 
 /// Returns the expected contents of entry `index`, large enough to span pages.
 fn content(index: u64) -> Vec<u8> {
@@ -30,8 +30,8 @@ fn first_index(held: &[Vec<u8>]) -> Option<u64> {
 }
 
 /// Opens the log and verifies its contents. Returns the log and the next index to write.
-fn check(directory: &Path) -> (Log, u64) {
-    let (log, held) = Log::open(directory).unwrap();
+fn check(directory: &Path) -> (RaftLog, u64) {
+    let (log, held) = RaftLog::open(directory).unwrap();
     let snapshot = held.snapshot.map_or(0, |bytes| u64::from_le_bytes(bytes.try_into().unwrap()));
     let first = first_index(&held.entries).unwrap_or(snapshot + 1);
     assert!(first <= snapshot + 1, "entries {} to {first} are missing", snapshot + 1);
@@ -56,7 +56,7 @@ fn child() {
         log.save(Persist { entries, hard_state, ..Persist::default() }).unwrap();
         writeln!(out, "durable {}", next + batch - 1).unwrap();
         next += batch;
-        if next % COMPACTION < batch {
+        if next % COMPACTION_INTERVAL < batch {
             let snapshot = Some((next - 1).to_le_bytes().to_vec().into());
             log.save(Persist { snapshot, first_kept: Some(next - 5), ..Persist::default() }).unwrap();
         }
@@ -83,7 +83,7 @@ fn crash(directory: &Path, after: Duration) -> u64 {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost() {
+fn acknowledged_entries_survive_crashes() {
     if std::env::var_os(DIRECTORY).is_some() {
         return;
     }

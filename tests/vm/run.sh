@@ -17,7 +17,7 @@ esac
 # Of the runtime's tests those that depend most on the kernel; all of the network's and the volumes'; all of the checkpoint's, but for those of cost.
 build_tests() {
     local test='cargo test --locked --no-run --message-format=json'
-    $test -p container-runtime --test=limits --test=life --test=migrate
+    $test -p container-runtime --test=limits --test=lifecycle --test=migrate
     $test -p container-network --test=network
     $test -p container-volume --lib --test=volume
     $test -p container-checkpoint --lib --test='[!f]*' --test=files

@@ -4,8 +4,8 @@
 //! Value ranges aren't validated here. The generated manifests go through normal manifest validation, and
 //! each field records its source location.
 
+mod bind_files;
 mod container;
-mod copies;
 mod deploy;
 mod groups;
 mod keys;
@@ -16,12 +16,12 @@ mod ports;
 mod services;
 mod units;
 
-use crate::node::{Node, Result, meant};
-use crate::read::{Merged, merge};
-use crate::report::Report;
-use crate::{Build, Condition, Manifest, PROJECT_LABEL, Project, Workload};
-use groups::Group;
-use objects::Kind;
+use crate::node::{Node, Result, suggestion};
+use crate::read::{MergedProject, merge};
+use crate::report::Diagnostics;
+use crate::{DependencyCondition, ImageBuild, Manifest, PROJECT_LABEL, Project, Workload};
+use groups::ServiceGroup;
+use objects::DataKind;
 use services::Service;
 use std::collections::BTreeMap;
 
@@ -30,16 +30,16 @@ const NAME_MAX: usize = 52;
 
 /// State shared by all conversion steps: the input, and the diagnostics, objects and builds collected so far.
 struct Context<'a> {
-    merged: &'a Merged,
-    report: &'a mut Report,
-    objects: BTreeMap<(Kind, String), Node>,
-    builds: Vec<Build>,
+    merged: &'a MergedProject,
+    report: &'a mut Diagnostics,
+    objects: BTreeMap<(DataKind, String), Node>,
+    builds: Vec<ImageBuild>,
 }
 
 /// Converts some keys of a service into fields of a manifest fragment.
-type Step = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
+type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
-pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
+pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Project {
     let mut cx = Context { merged, report, objects: BTreeMap::new(), builds: Vec::new() };
     let converted = workloads(&mut cx);
     let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
@@ -50,15 +50,15 @@ pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
             .map(|(_, node)| Manifest(node.clone()))
             .collect()
     };
-    let (secrets, configs) = (of(Kind::Secret), of(Kind::Config));
+    let (secrets, configs) = (of(DataKind::Secret), of(DataKind::Config));
     Project {
-        name: legal(&merged.name),
+        name: sanitize_name(&merged.name),
         secrets,
         configs,
         workloads,
         inactive,
         builds: cx.builds,
-        notes: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 
@@ -70,19 +70,21 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     let (mut workloads, mut inactive) = (Vec::new(), Vec::new());
     for group in &groups {
         match group.main() {
-            Some(main) => workloads
-                .push(Workload { manifest: manifest(cx, group, main, &groups), needs: group.needs(&groups) }),
+            Some(main) => workloads.push(Workload {
+                manifest: manifest(cx, group, main, &groups),
+                depends_on: group.needs(&groups),
+            }),
             None => inactive.push(group.name.clone()),
         }
     }
-    check_clashes(&workloads, cx.report)?;
+    check_conflicts(&workloads, cx.report)?;
     sort_by_waits(&mut workloads);
     Ok((workloads, inactive))
 }
 
 /// Rejects two workloads with the same name or published port. The cluster would detect the conflict only
 /// after the first is applied.
-fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
+fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
     let mut claims = Vec::new();
     for Workload { manifest, .. } in workloads {
         claims.push((format!("the name {}", manifest.name()), &manifest.0));
@@ -95,7 +97,7 @@ fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
     let mut owners = BTreeMap::new();
     for (what, node) in &claims {
         if let Some(first) = owners.insert(what, node) {
-            report.refuse(node, format!("{what} is already used by {}", first.place));
+            report.refuse(node, format!("{what} is already used by {}", first.location));
         }
     }
     Ok(())
@@ -106,16 +108,22 @@ fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
 /// dependencies.
 fn sort_by_waits(workloads: &mut [Workload]) {
     let mut waits = BTreeMap::<String, usize>::new();
-    for Workload { manifest, needs } in workloads.iter() {
-        let each = needs.iter().map(|need| {
-            waits.get(&need.workload).unwrap_or(&0) + usize::from(need.condition != Condition::Started)
+    for Workload { manifest, depends_on } in workloads.iter() {
+        let each = depends_on.iter().map(|need| {
+            waits.get(&need.workload).unwrap_or(&0)
+                + usize::from(need.condition != DependencyCondition::Started)
         });
         waits.insert(manifest.name().into(), each.max().unwrap_or(0));
     }
     workloads.sort_by_key(|workload| waits[workload.manifest.name()]);
 }
 
-fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups: &[Group<'_>]) -> Manifest {
+fn manifest(
+    cx: &mut Context<'_>,
+    group: &ServiceGroup<'_>,
+    main: &Service<'_>,
+    groups: &[ServiceGroup<'_>],
+) -> Manifest {
     let mut manifest = document(main.node, "Workload", &group.name);
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
@@ -133,13 +141,14 @@ fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups:
         merge(&mut spec, extra.clone());
     }
     group.check(main, &spec, cx.report);
-    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(legal(&cx.merged.name));
+    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) =
+        main.node.with_text(sanitize_name(&cx.merged.name));
     manifest.set("spec", spec);
     Manifest(manifest)
 }
 
 /// Adds a group's containers to its spec. The main container starts last, so it names the sidecars that anybody waits for.
-fn add_containers(spec: &mut Node, group: &Group<'_>, containers: Vec<(&Service<'_>, Node)>) {
+fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&Service<'_>, Node)>) {
     let (init, mut others): (Vec<_>, Vec<_>) =
         containers.into_iter().partition(|(service, _)| group.is_init(service));
     for (_, mut container) in init {
@@ -161,7 +170,7 @@ fn document(origin: &Node, kind: &str, name: &str) -> Node {
 
 impl<'a> Context<'a> {
     /// Runs every conversion step on a service, recording errors instead of stopping at the first.
-    fn run(&mut self, steps: &[Step], service: &Service<'_>) -> Node {
+    fn run(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
         for step in steps {
             let done = step(self, service, &mut fields);
@@ -171,16 +180,16 @@ impl<'a> Context<'a> {
     }
 
     /// Returns the cluster-wide name of a project resource: `PROJECT-NAME`, sanitized.
-    fn name_of(&self, own: &str) -> String {
-        legal(&format!("{}-{own}", self.merged.name))
+    fn qualified_name(&self, own: &str) -> String {
+        sanitize_name(&format!("{}-{own}", self.merged.name))
     }
 
     /// Looks up the top-level definition of a volume, network, secret or config.
     fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
         all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
-            let hint = meant(name, all.iter().map(|(known, _)| known.as_str()));
-            used_at.remark(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
+            let hint = suggestion(name, all.iter().map(|(known, _)| known.as_str()));
+            used_at.diagnostic(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
         })
     }
 }
@@ -194,7 +203,7 @@ fn is_external(definition: &Node) -> Result<bool> {
 /// a checksum suffix.
 ///
 /// Volumes are looked up by these names, so the mapping must never change.
-fn legal(name: &str) -> String {
+fn sanitize_name(name: &str) -> String {
     let words: Vec<_> =
         name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
     let joined = words.join("-").to_lowercase();
@@ -206,7 +215,7 @@ fn legal(name: &str) -> String {
 
 /// For each `(key, field, converter)` in `table`, converts the value at `key` in `from`, if present, and sets
 /// it as `field` in `to`.
-fn carry(from: &Node, to: &mut Node, table: &[(&str, &str, units::Unit)]) -> Result {
+fn copy_fields(from: &Node, to: &mut Node, table: &[(&str, &str, units::Converter)]) -> Result {
     for (key, field, unit) in table {
         if let Some(value) = from.find(key).map(unit).transpose()?.filter(|value| !value.is_null()) {
             to.set(field, value);

@@ -16,12 +16,12 @@ mod node;
 mod read;
 mod report;
 
-pub use node::Remark;
-pub use node::{File, Place};
+pub use node::Diagnostic;
+pub use node::{ComposeFile, SourceLocation};
 pub use read::{files_in, is_compose};
 
 use node::Node;
-use report::Report;
+use report::Diagnostics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -33,7 +33,7 @@ pub type Variables = BTreeMap<String, String>;
 
 /// Conversion options from the command line and the environment.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct ComposeOptions {
     /// Overrides the project name derived from the files and their directory.
     pub name: Option<String>,
     /// Profiles to enable. `*` enables all profiles.
@@ -58,9 +58,9 @@ pub struct Project {
     /// Names of the workloads that belong only to inactive profiles.
     pub inactive: Vec<String>,
     /// The images to build before the workloads are applied.
-    pub builds: Vec<Build>,
+    pub builds: Vec<ImageBuild>,
     /// Warnings about settings that are ignored or behave differently than in Docker.
-    pub notes: Vec<Remark>,
+    pub warnings: Vec<Diagnostic>,
 }
 
 /// A workload manifest and its dependencies.
@@ -68,22 +68,22 @@ pub struct Project {
 pub struct Workload {
     pub manifest: Manifest,
     /// Dependencies that must be satisfied before the manifest is applied.
-    pub needs: Vec<Need>,
+    pub depends_on: Vec<WorkloadDependency>,
 }
 
 /// A dependency on another workload, converted from `depends_on`.
 #[derive(Debug, Clone)]
-pub struct Need {
+pub struct WorkloadDependency {
     /// The workload to wait for.
     pub workload: String,
-    pub condition: Condition,
+    pub condition: DependencyCondition,
     /// Whether it is an error if the condition cannot be met.
     pub required: bool,
 }
 
 /// The state that a dependency must reach, as in `depends_on.condition`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Condition {
+pub enum DependencyCondition {
     /// The dependency's containers have started.
     Started,
     /// The dependency's health check has passed.
@@ -94,7 +94,7 @@ pub enum Condition {
 
 /// An image to build, from a service's `build` section.
 #[derive(Debug, Clone)]
-pub struct Build {
+pub struct ImageBuild {
     /// The image name that the manifests reference.
     pub image: String,
     /// The build context directory.
@@ -110,7 +110,7 @@ pub struct Build {
     /// Whether to build even if the cluster already has the image.
     pub always: bool,
     /// Location of the `build` key in the Compose file.
-    pub place: Place,
+    pub location: SourceLocation,
 }
 
 /// A generated manifest document, serializable with serde.
@@ -138,8 +138,8 @@ impl Manifest {
 
     /// Returns the Compose file location that a manifest field, such as `spec.template.containers[0].image`,
     /// was generated from. For a missing field, returns the location of its nearest parent.
-    pub fn origin(&self, field: &str) -> &Place {
-        &self.0.nearest(field).place
+    pub fn origin(&self, field: &str) -> &SourceLocation {
+        &self.0.nearest(field).location
     }
 }
 
@@ -154,14 +154,14 @@ impl std::fmt::Debug for Manifest {
 ///
 /// # Errors
 /// Returns a diagnostic for every invalid or unsupported setting.
-pub fn convert(files: &[(PathBuf, String)], options: &Options) -> Result<Project, Vec<Remark>> {
-    let mut report = Report::default();
+pub fn convert(files: &[(PathBuf, String)], options: &ComposeOptions) -> Result<Project, Vec<Diagnostic>> {
+    let mut report = Diagnostics::default();
     let merged = read::project(files, options, &mut report);
     // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
-    let merged = report.keep(merged).filter(|_| report.is_fine());
+    let merged = report.keep(merged).filter(|_| report.is_ok());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
     match (project, report.finish()) {
-        (Some(project), (problems, notes)) if problems.is_empty() => Ok(Project { notes, ..project }),
+        (Some(project), (problems, warnings)) if problems.is_empty() => Ok(Project { warnings, ..project }),
         (_, (problems, _)) => Err(problems),
     }
 }

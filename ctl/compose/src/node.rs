@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// A parsed Compose file or env file.
 #[derive(Debug, Default)]
-pub struct File {
+pub struct ComposeFile {
     /// The path as shown in messages.
     pub name: String,
     /// The absolute directory against which the file's relative paths are resolved.
@@ -17,8 +17,8 @@ pub struct File {
 
 /// The location of a value in a source file.
 #[derive(Debug, Clone, Default)]
-pub struct Place {
-    pub file: Arc<File>,
+pub struct SourceLocation {
+    pub file: Arc<ComposeFile>,
     /// 1-based line number. Zero refers to the whole file.
     pub line: usize,
     /// 1-based column number.
@@ -31,8 +31,8 @@ pub struct Place {
 pub(crate) struct Node {
     pub(crate) value: Value,
     /// Location of the value's key, if it has one.
-    pub(crate) place: Place,
-    pub(crate) merging: Merging,
+    pub(crate) location: SourceLocation,
+    pub(crate) merging: MergeMode,
 }
 
 #[derive(Clone, Default)]
@@ -48,7 +48,7 @@ pub(crate) enum Value {
 
 /// How a value is merged with the value that an earlier file has for the same key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Merging {
+pub(crate) enum MergeMode {
     #[default]
     Merge,
     /// `!override`: replaces the earlier value.
@@ -57,18 +57,21 @@ pub(crate) enum Merging {
     Reset,
 }
 
-impl Place {
+impl SourceLocation {
     /// Returns a location that refers to a whole file.
-    pub(crate) fn of(path: &Path) -> Place {
-        Place { file: Arc::new(File { name: shown(path), ..File::default() }), ..Place::default() }
+    pub(crate) fn of(path: &Path) -> SourceLocation {
+        SourceLocation {
+            file: Arc::new(ComposeFile { name: display_path(path), ..ComposeFile::default() }),
+            ..SourceLocation::default()
+        }
     }
 
-    pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
-        Remark { place: self.clone(), text: text.into() }
+    pub(crate) fn diagnostic(&self, text: impl Into<String>) -> Diagnostic {
+        Diagnostic { location: self.clone(), text: text.into() }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.file.name)?;
         if self.line > 0 {
@@ -80,8 +83,8 @@ impl fmt::Display for Place {
 
 /// Read accessors.
 impl Node {
-    pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
-        self.place.remark(text)
+    pub(crate) fn diagnostic(&self, text: impl Into<String>) -> Diagnostic {
+        self.location.diagnostic(text)
     }
 
     pub(crate) fn is_null(&self) -> bool {
@@ -99,7 +102,7 @@ impl Node {
     }
 
     pub(crate) fn required(&self, key: &str) -> Result<&Node> {
-        self.find(key).ok_or_else(|| self.remark(format!("`{key}` is required")))
+        self.find(key).ok_or_else(|| self.diagnostic(format!("`{key}` is required")))
     }
 
     /// Returns the value at a path such as `a.b[0].c`, or its nearest existing ancestor.
@@ -116,8 +119,8 @@ impl Node {
     pub(crate) fn text(&self) -> Result<&str> {
         match &self.value {
             Value::Text(text) | Value::Plain(text) => Ok(text),
-            Value::Null => Err(self.remark("a value is required")),
-            Value::List(_) | Value::Map(_) => Err(self.remark("expected a single value")),
+            Value::Null => Err(self.diagnostic("a value is required")),
+            Value::List(_) | Value::Map(_) => Err(self.diagnostic("expected a single value")),
         }
     }
 
@@ -125,7 +128,7 @@ impl Node {
         match &self.value {
             Value::List(items) => Ok(items),
             Value::Null => Ok(&[]),
-            _ => Err(self.remark("expected a list: one `- item` per line")),
+            _ => Err(self.diagnostic("expected a list: one `- item` per line")),
         }
     }
 
@@ -133,7 +136,7 @@ impl Node {
         match &self.value {
             Value::Map(entries) => Ok(entries),
             Value::Null => Ok(&[]),
-            _ => Err(self.remark("expected a mapping: one `name: value` per line")),
+            _ => Err(self.diagnostic("expected a mapping: one `name: value` per line")),
         }
     }
 
@@ -141,12 +144,12 @@ impl Node {
         match self.text()?.to_lowercase().as_str() {
             "true" | "yes" | "y" | "on" => Ok(true),
             "false" | "no" | "n" | "off" => Ok(false),
-            _ => Err(self.remark("expected true or false")),
+            _ => Err(self.diagnostic("expected true or false")),
         }
     }
 
     pub(crate) fn number(&self) -> Result<u64> {
-        self.text()?.parse().map_err(|_| self.remark("expected a non-negative integer"))
+        self.text()?.parse().map_err(|_| self.diagnostic("expected a non-negative integer"))
     }
 
     /// Parses an enum value by looking it up in `table`.
@@ -154,14 +157,14 @@ impl Node {
         let word = self.text()?;
         let found = table.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning);
         let known = table.iter().map(|(known, _)| *known);
-        found.ok_or_else(|| self.remark(format!("unknown value {word:?}{}", meant(word, known))))
+        found.ok_or_else(|| self.diagnostic(format!("unknown value {word:?}{}", suggestion(word, known))))
     }
 
     /// Resolves the value to an absolute path, expanding `~` to the user's home directory.
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = Path::new(self.text()?);
         let at_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
-        Ok(cleaned(&at_home.unwrap_or_else(|| self.place.file.dir.join(path))))
+        Ok(normalize_path(&at_home.unwrap_or_else(|| self.location.file.dir.join(path))))
     }
 
     pub(crate) fn text_at(&self, path: &str) -> Result<Option<&str>> {
@@ -184,7 +187,7 @@ impl Node {
 /// Constructors and mutators. A node derived from another inherits its source location.
 impl Node {
     pub(crate) fn with(&self, value: Value) -> Node {
-        Node { value, place: self.place.clone(), merging: Merging::Merge }
+        Node { value, location: self.location.clone(), merging: MergeMode::Merge }
     }
 
     pub(crate) fn with_text(&self, text: impl Into<String>) -> Node {
@@ -215,7 +218,7 @@ impl Node {
         let list = self.slot_at(path);
         match &mut list.value {
             Value::List(items) => items.push(item),
-            _ => *list = Node { place: item.place.clone(), ..list.with(Value::List(vec![item])) },
+            _ => *list = Node { location: item.location.clone(), ..list.with(Value::List(vec![item])) },
         }
     }
 
@@ -282,7 +285,7 @@ impl Serialize for Node {
 }
 
 /// Normalizes an absolute path lexically, removing `.`, `..` and a trailing slash. Symlinks aren't followed.
-pub(crate) fn cleaned(path: &Path) -> PathBuf {
+pub(crate) fn normalize_path(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for part in path.components() {
         match part {
@@ -294,30 +297,30 @@ pub(crate) fn cleaned(path: &Path) -> PathBuf {
 }
 
 /// Formats a path for messages, relative to the working directory if possible.
-pub(crate) fn shown(path: &Path) -> String {
+pub(crate) fn display_path(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(here).unwrap_or(path).display().to_string()
 }
 
 /// The result of a conversion step that stops at its first error.
-pub(crate) type Result<T = ()> = std::result::Result<T, Remark>;
+pub(crate) type Result<T = ()> = std::result::Result<T, Diagnostic>;
 
 /// An error or warning about a location in a Compose file.
 #[derive(Debug, Clone)]
-pub struct Remark {
-    pub place: Place,
+pub struct Diagnostic {
+    pub location: SourceLocation,
     /// The message: what is wrong and how to fix it.
     pub text: String,
 }
 
-impl fmt::Display for Remark {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.text)
+        write!(f, "{}: {}", self.location, self.text)
     }
 }
 
 /// Returns a message suffix that suggests the closest known name, or lists the known names if there are few.
-pub(crate) fn meant<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
+pub(crate) fn suggestion<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
     let known: Vec<&str> = known.into_iter().collect();
     let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
     match nearest {

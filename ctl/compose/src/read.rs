@@ -2,16 +2,18 @@
 //! nothing Dray-specific.
 
 pub(crate) mod dotenv;
-mod long;
+mod long_syntax;
 mod merge;
 mod variables;
 mod yaml;
 
 pub(crate) use merge::merge;
 
-use crate::node::{File, Node, Place, Result, Value, cleaned, meant, shown};
-use crate::report::Report;
-use crate::{Options, Variables};
+use crate::node::{
+    ComposeFile, Node, Result, SourceLocation, Value, display_path, normalize_path, suggestion,
+};
+use crate::report::Diagnostics;
+use crate::{ComposeOptions, Variables};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,11 +21,11 @@ use std::sync::Arc;
 /// Maximum size of a Compose file or env file.
 const TEXT_BYTES_MAX: usize = 4 << 20;
 /// Maximum depth of `extends` or `include`. A deeper chain is reported as a cycle.
-const CHAIN_MAX: usize = 32;
+const NESTING_DEPTH_MAX: usize = 32;
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// The result of merging all Compose files of a project.
-pub(crate) struct Merged {
+pub(crate) struct MergedProject {
     /// The project directory, with symlinks resolved.
     pub(crate) dir: PathBuf,
     pub(crate) name: String,
@@ -56,7 +58,11 @@ pub fn is_compose(text: &str) -> bool {
     !has("apiVersion") && !has("kind") && keys.into_iter().any(has)
 }
 
-pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &mut Report) -> Result<Merged> {
+pub(crate) fn project(
+    files: &[(PathBuf, String)],
+    options: &ComposeOptions,
+    report: &mut Diagnostics,
+) -> Result<MergedProject> {
     let dir = dir_of(files.first().map_or(Path::new("-"), |(path, _)| path))?;
     let mut variables = with_files(&options.environment, &options.env_files, &dir)?;
     let mut documents = Vec::new();
@@ -66,7 +72,9 @@ pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &m
     let chosen = options.name.as_ref().or(variables.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
     let name = match (chosen, documents.iter().rev().find_map(|document| document.find("name"))) {
         (Some(name), _) => name.clone(),
-        (None, Some(name)) => variables::expand(name.text()?, &variables).map_err(|why| name.remark(why))?,
+        (None, Some(name)) => {
+            variables::expand(name.text()?, &variables).map_err(|why| name.diagnostic(why))?
+        }
         (None, None) => dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase(),
     };
     variables.insert(NAME_VARIABLE.into(), name.clone());
@@ -77,7 +85,7 @@ pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &m
         None => options.profiles.clone(),
     };
     let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
-    Ok(Merged {
+    Ok(MergedProject {
         dir: dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf()),
         name,
         root,
@@ -87,31 +95,33 @@ pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &m
 }
 
 /// Reads a file of at most `most` bytes. Errors are reported at `named_at`, where the file is referenced.
-pub(crate) fn bytes(path: &Path, most: usize, named_at: &Place) -> Result<Vec<u8>> {
+pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(most as u64 + 1).read_to_end(&mut bytes));
-    read.map_err(|cause| named_at.remark(format!("failed to read {}: {cause}", shown(path))))?;
-    if bytes.len() > most {
-        return Err(named_at.remark(format!("{} exceeds {} KiB", shown(path), most >> 10)));
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut bytes));
+    read.map_err(|cause| named_at.diagnostic(format!("failed to read {}: {cause}", display_path(path))))?;
+    if bytes.len() > max_bytes {
+        return Err(named_at.diagnostic(format!("{} exceeds {} KiB", display_path(path), max_bytes >> 10)));
     }
     Ok(bytes)
 }
 
 /// Reads a UTF-8 text file. Errors are reported at `named_at`, where the file is referenced.
-pub(crate) fn text(path: &Path, named_at: &Place) -> Result<String> {
+pub(crate) fn text(path: &Path, named_at: &SourceLocation) -> Result<String> {
     let text = String::from_utf8(bytes(path, TEXT_BYTES_MAX, named_at)?);
-    let text = text.map_err(|_| named_at.remark(format!("{} is not valid UTF-8", shown(path))))?;
+    let text = text.map_err(|_| named_at.diagnostic(format!("{} is not valid UTF-8", display_path(path))))?;
     Ok(text.trim_start_matches('\u{feff}').into())
 }
 
 fn dir_of(file: &Path) -> Result<PathBuf> {
-    let path = std::path::absolute(file)
-        .map_err(|cause| Place::of(file).remark(format!("failed to resolve the directory: {cause}")))?;
-    Ok(cleaned(&path.join("..")))
+    let path = std::path::absolute(file).map_err(|cause| {
+        SourceLocation::of(file).diagnostic(format!("failed to resolve the directory: {cause}"))
+    })?;
+    Ok(normalize_path(&path.join("..")))
 }
 
 fn parse(path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
-    yaml::documents(&Arc::new(File { name: shown(path), dir: dir.into() }), text)
+    yaml::documents(&Arc::new(ComposeFile { name: display_path(path), dir: dir.into() }), text)
 }
 
 /// Merges the variables of env files into `outer`, which takes precedence. If `files` is empty, reads `.env`
@@ -120,7 +130,7 @@ fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variab
     let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
     let mut all = outer.clone();
     for path in files.iter().chain(&usual) {
-        let found = dotenv::parse(path, &text(path, &Place::of(path))?, &all)?;
+        let found = dotenv::parse(path, &text(path, &SourceLocation::of(path))?, &all)?;
         all.extend(found.into_iter().filter(|(name, _)| !outer.contains_key(name)));
     }
     Ok(all)
@@ -129,7 +139,7 @@ fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variab
 /// Reads Compose documents that share one set of interpolation variables.
 struct Reader<'a> {
     variables: &'a Variables,
-    report: &'a mut Report,
+    report: &'a mut Diagnostics,
     /// Current `include` nesting depth.
     includes: usize,
 }
@@ -139,7 +149,7 @@ impl Reader<'_> {
         let mut root = Node::default();
         for document in documents {
             merge(&mut root, self.document(document)?);
-            merge::sweep(&mut root);
+            merge::remove_reset(&mut root);
         }
         Ok(root)
     }
@@ -149,7 +159,7 @@ impl Reader<'_> {
         for (key, value) in written.entries()?.iter().filter(|(key, _)| !key.starts_with("x-")) {
             *own.slot(key) = value.clone();
         }
-        variables::fill_in(&mut own, self.variables, self.report);
+        variables::interpolate(&mut own, self.variables, self.report);
         for (name, service) in written.entries_at("services")? {
             *own.slot("services").slot(name) = self.service(written, service, 0)?;
         }
@@ -160,7 +170,9 @@ impl Reader<'_> {
                 root.find("services").and_then(|all| all.get(name)).is_some_and(|other| other != service)
             };
             if let Some((name, _)) = included.entries_at("services")?.iter().find(known) {
-                return Err(entry.remark(format!("service {name:?} is already defined in another included file")));
+                return Err(
+                    entry.diagnostic(format!("service {name:?} is already defined in another included file"))
+                );
             }
             merge(&mut root, included);
         }
@@ -171,27 +183,27 @@ impl Reader<'_> {
     /// Reads one service of a document and resolves its `extends` chain.
     fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
         let mut service = written.clone();
-        variables::fill_in(&mut service, self.variables, self.report);
+        variables::interpolate(&mut service, self.variables, self.report);
         // An uninterpolated variable left in a value would be split at its colon.
-        if self.report.is_fine() {
-            long::rewrite(&mut service, self.report);
+        if self.report.is_ok() {
+            long_syntax::rewrite(&mut service, self.report);
         }
         self.inherit_variables(&mut service);
-        let Some(extends) = service.remove("extends").filter(|_| self.report.is_fine()) else {
+        let Some(extends) = service.remove("extends").filter(|_| self.report.is_ok()) else {
             return Ok(service);
         };
-        if chain == CHAIN_MAX {
-            return Err(extends.remark("services extend each other in a cycle"));
+        if chain == NESTING_DEPTH_MAX {
+            return Err(extends.diagnostic("services extend each other in a cycle"));
         }
         let other = extends.find("file").map(extended_file).transpose()?;
         let document = other.as_ref().unwrap_or(document);
         let (name, services) = (extends.required("service")?.text()?, document.entries_at("services")?);
         let Some((_, base)) = services.iter().find(|(known, _)| known == name) else {
-            let hint = meant(name, services.iter().map(|(known, _)| known.as_str()));
-            return Err(extends.remark(format!("service {name:?} not found{hint}")));
+            let hint = suggestion(name, services.iter().map(|(known, _)| known.as_str()));
+            return Err(extends.diagnostic(format!("service {name:?} not found{hint}")));
         };
         let mut base = self.service(document, base, chain + 1)?;
-        base.place = service.place.clone();
+        base.location = service.location.clone();
         merge(&mut base, service);
         Ok(base)
     }
@@ -213,17 +225,17 @@ impl Reader<'_> {
     /// Reads the project referenced by an `include` entry. An included project has its own directory and
     /// `.env`.
     fn included(&mut self, entry: &Node) -> Result<Node> {
-        if self.includes == CHAIN_MAX {
-            return Err(entry.remark("files include each other in a cycle"));
+        if self.includes == NESTING_DEPTH_MAX {
+            return Err(entry.diagnostic("files include each other in a cycle"));
         }
         let files = paths(entry.find("path").unwrap_or(entry))?;
-        let first = files.first().ok_or_else(|| entry.remark("at least one file is required"))?;
+        let first = files.first().ok_or_else(|| entry.diagnostic("at least one file is required"))?;
         let dir = entry.find("project_directory").map_or_else(|| dir_of(first), Node::path)?;
         let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
         let variables = with_files(self.variables, &env_files, &dir)?;
         let mut documents = Vec::new();
         for path in &files {
-            documents.extend(parse(path, &text(path, &entry.place)?, &dir)?);
+            documents.extend(parse(path, &text(path, &entry.location)?, &dir)?);
         }
         Reader { variables: &variables, report: self.report, includes: self.includes + 1 }.merged(&documents)
     }
@@ -231,7 +243,7 @@ impl Reader<'_> {
 
 fn extended_file(file: &Node) -> Result<Node> {
     let path = file.path()?;
-    Ok(parse(&path, &text(&path, &file.place)?, &dir_of(&path)?)?.into_iter().next().unwrap_or_default())
+    Ok(parse(&path, &text(&path, &file.location)?, &dir_of(&path)?)?.into_iter().next().unwrap_or_default())
 }
 
 /// Parses a single path or a list of paths.

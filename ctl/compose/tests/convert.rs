@@ -3,7 +3,7 @@
 
 #![cfg(test)]
 
-use dray_compose::{Options, Project, convert, is_compose};
+use dray_compose::{ComposeOptions, Project, convert, is_compose};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -22,7 +22,7 @@ fn project(texts: &[&str]) -> Result<Project, String> {
     symlink("../key", path("linked/b")).unwrap();
     fs::write(path("c.yaml"), texts[0]).unwrap();
     let files: Vec<_> = texts.iter().map(|text| (path("c.yaml"), (*text).to_owned())).collect();
-    let converted = convert(&files, &Options { name: Some("p".into()), ..Options::default() });
+    let converted = convert(&files, &ComposeOptions { name: Some("p".into()), ..ComposeOptions::default() });
     converted.map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
 }
 
@@ -36,7 +36,7 @@ fn spec(project: &Project) -> Value {
 }
 
 #[test]
-fn keys_become_fields_of_the_container() {
+fn converts_container_keys() {
     for (keys, field, wanted) in [
         (r#"command: "a 'b c' #d""#, "/args", json!(["a", "b c", "#d"])),
         (
@@ -87,7 +87,7 @@ fn keys_become_fields_of_the_container() {
 }
 
 #[test]
-fn keys_become_fields_of_the_workload() {
+fn converts_workload_keys() {
     for (keys, field, wanted) in [
         ("restart: on-failure:3", "/template/restart", json!({"mode": "onFailure", "retries": 3})),
         (
@@ -104,7 +104,7 @@ fn keys_become_fields_of_the_workload() {
 }
 
 #[test]
-fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
+fn override_replaces_commands_and_mounts_and_appends_ports() {
     let first = service("command: [a]\n    ports: [1]\n    volumes: ['./conf:/d']\n    user: me");
     let second = "services: {a: {command: [b], ports: [2], volumes: ['v:/d/'], user: !reset }}";
     let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d", "fromImage": true, "reserve": "256Mi"}]});
@@ -112,17 +112,17 @@ fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
 }
 
 #[test]
-fn notes_and_fields_know_their_lines() {
+fn warnings_and_fields_keep_source_lines() {
     let project =
         project(&[&service("logging: {driver: x}\n    privileged: false\n    ports:\n    - 1:1\n    - 2:2")])
             .unwrap();
-    assert_eq!(project.notes.iter().map(|note| note.place.line).collect::<Vec<_>>(), [4]);
+    assert_eq!(project.warnings.iter().map(|note| note.location.line).collect::<Vec<_>>(), [4]);
     let origin = project.workloads[0].manifest.origin("spec.template.containers[0].ports[1].publish");
     assert_eq!((origin.line, origin.field.as_str()), (8, "services.a.ports[1]"));
 }
 
 #[test]
-fn problems_name_their_lines() {
+fn errors_include_line_numbers() {
     for (keys, line, wanted) in [
         ("user: x\n\ttty: true", 5, "indented with a tab"),
         ("portz: []", 4, "services.a.portz: unknown key; did you mean \"ports\"?"),
@@ -151,16 +151,16 @@ fn problems_name_their_lines() {
         ),
     ] {
         let text = service(keys);
-        let said = project(&[&text]).unwrap_err();
+        let error = project(&[&text]).unwrap_err();
         assert!(
-            is_compose(&text) && said.contains(&format!("c.yaml:{line}: ")) && said.contains(wanted),
-            "{keys}: {said}"
+            is_compose(&text) && error.contains(&format!("c.yaml:{line}: ")) && error.contains(wanted),
+            "{keys}: {error}"
         );
     }
 }
 
 #[test]
-fn aliases_cannot_fill_the_memory() {
+fn alias_expansion_is_bounded() {
     let levels: Vec<_> = (0..30).map(|n| format!("x-{n}: &a{} [*a{n}, *a{n}, *a{n}]\n", n + 1)).collect();
     assert!(project(&[&format!("x-a: &a0 a\n{}", levels.concat())]).unwrap_err().contains("too large"));
 }

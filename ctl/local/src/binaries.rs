@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// Paths of the binaries that a local cluster runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Programs {
+pub struct Binaries {
     /// The path of `dray-scheduler`.
     pub scheduler: PathBuf,
     /// The path of `dray-node-agent`.
@@ -16,9 +16,9 @@ pub struct Programs {
     pub hollow: PathBuf,
 }
 
-impl Programs {
+impl Binaries {
     /// Locates the binaries in the directory of the current executable.
-    pub fn beside_this_one() -> Result<Self> {
+    pub fn next_to_current_exe() -> Result<Self> {
         let this = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = this.parent().context("the current executable has no parent directory")?;
         let find = |name: &str| {

@@ -17,7 +17,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The location of a local cluster's cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct CgroupLocation {
     /// The cgroup path as written in the agents' configuration.
     pub(crate) configured: String,
     /// The cgroup's directory in each hierarchy.
@@ -27,13 +27,19 @@ pub(crate) struct Place {
 /// Locates the cgroup with this name. On cgroup v2 it is under the root, because the caller's own cgroup
 /// contains processes and so can't enable controllers for children. On v1 it is under the caller's own
 /// cgroup, whose limits then also apply to the cluster.
-pub(crate) fn place(name: &str) -> Result<Place> {
+pub(crate) fn locate(name: &str) -> Result<CgroupLocation> {
     if Path::new(MOUNT).join("cgroup.controllers").exists() {
-        return Ok(Place { configured: format!("/{name}"), dirs: vec![Path::new(MOUNT).join(name)] });
+        return Ok(CgroupLocation {
+            configured: format!("/{name}"),
+            dirs: vec![Path::new(MOUNT).join(name)],
+        });
     }
     let read = |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
     let own = own_dirs(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
-    Ok(Place { configured: name.to_owned(), dirs: own.into_iter().map(|dir| dir.join(name)).collect() })
+    Ok(CgroupLocation {
+        configured: name.to_owned(),
+        dirs: own.into_iter().map(|dir| dir.join(name)).collect(),
+    })
 }
 
 /// Gives all containers together a quarter of an agent's CPU weight, as the systemd units do. The agents create the cgroup.
@@ -158,7 +164,7 @@ mod tests {
     const HYBRID_OWN: &str = "3:memory:/jobs/7\n2:cpu,cpuacct:/\n1:name=systemd:/\n0::/";
 
     #[test]
-    fn every_hierarchy_is_found() {
+    fn finds_every_hierarchy() {
         let dirs = own_dirs(HYBRID_MOUNTS, HYBRID_OWN);
         let want =
             ["cpu,cpuacct", "memory/jobs/7", "systemd", "unified"].map(|dir| Path::new(MOUNT).join(dir));
@@ -166,13 +172,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_to_remove_is_removed() {
+    fn removing_missing_cgroup_succeeds() {
         remove(&[Path::new(MOUNT).join("dray-there-is-no-such-cgroup")]).unwrap();
     }
 
     #[test]
-    fn everything_in_a_cgroup_goes_with_it() {
-        let place = place(&format!("dray-test-{}", std::process::id())).unwrap();
+    fn remove_kills_processes_and_child_cgroups() {
+        let place = locate(&format!("dray-test-{}", std::process::id())).unwrap();
         let dirs: Vec<PathBuf> = place.dirs.iter().map(|dir| dir.join("node-1/inner")).collect();
         dirs.iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();

@@ -9,7 +9,7 @@ use super::layout::{CLUSTER_CIDR, Layout, Member, RUN_DIR, Role};
 
 /// The settings of a local cluster other than its size.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Choices {
+pub(crate) struct ClusterSettings {
     /// Entries for the `timing` section of the scheduler configuration.
     pub(crate) timing: Vec<(String, u64)>,
     /// Node labels, as node number, key and value.
@@ -29,7 +29,7 @@ pub(crate) struct Choices {
 }
 
 /// Renders a member's configuration file, or returns `None` if the member runs no daemon.
-pub(crate) fn config(layout: &Layout, member: Member, choices: &Choices) -> Option<String> {
+pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings) -> Option<String> {
     match member.role {
         Role::Scheduler => Some(scheduler(layout, member, choices)),
         Role::Node => Some(agent(layout, member, choices)),
@@ -51,7 +51,7 @@ fn schedulers(layout: &Layout) -> String {
     format!("[{}]", (1..=layout.schedulers).map(listen).collect::<Vec<_>>().join(", "))
 }
 
-fn scheduler(layout: &Layout, member: Member, choices: &Choices) -> String {
+fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let mut text = format!(
         "id = {}\ndata_dir = {}\nlisten = {}\nunix_socket = {}\ncluster_cidr = {}\n\n[peers]\n",
         member.number,
@@ -82,7 +82,7 @@ pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)
     slow.map(|(key, value)| (key.to_owned(), value)).chain(chosen.iter().cloned()).collect()
 }
 
-fn agent(layout: &Layout, member: Member, choices: &Choices) -> String {
+fn agent(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let mut text = String::new();
     line(&mut text, "name", &quoted(&member.to_string()));
     line(&mut text, "data_dir", &path(&layout.data_dir(member)));
@@ -128,14 +128,15 @@ fn quoted(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn parse(member: Member, choices: &Choices) -> toml::Table {
+    fn parse(member: Member, choices: &ClusterSettings) -> toml::Table {
         let layout = Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2 };
         config(&layout, member, choices).unwrap().parse().unwrap()
     }
 
     #[test]
-    fn a_scheduler_is_told_who_the_voters_are() {
-        let choices = Choices { timing: vec![("tick_ms".to_owned(), 20)], ..Choices::default() };
+    fn scheduler_config_lists_peers() {
+        let choices =
+            ClusterSettings { timing: vec![("tick_ms".to_owned(), 20)], ..ClusterSettings::default() };
         let table = parse(Member::scheduler(2), &choices);
         assert_eq!(table["id"].as_integer(), Some(2));
         assert_eq!(table["unix_socket"].as_str(), Some("/tmp/a \"b\"/scheduler-2/api.sock"));
@@ -146,14 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_told_its_labels_and_capacity() {
+    fn agent_config_has_labels_and_capacity() {
         let label = |node: u8| (node, "example.com/zone".to_owned(), format!("z{node}"));
-        let choices = Choices {
+        let choices = ClusterSettings {
             labels: vec![label(1), label(2)],
             cpu: "2000m".to_owned(),
             memory: "4Gi".to_owned(),
             cgroup: "dray-local".to_owned(),
-            ..Choices::default()
+            ..ClusterSettings::default()
         };
         let table = parse(Member::node(2), &choices);
         assert_eq!(table["name"].as_str(), Some("node-2"));

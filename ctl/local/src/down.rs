@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
+use super::external::HELPER_DIRS;
 use super::files::{entries, remove};
 use super::layout::{SOCKET, member_dirs, pins_dir};
-use super::outside::OUTSIDE_DIRS;
 use super::process::{self, Process};
-use super::state::{Record, lock, lock_file};
+use super::state::{ClusterRecord, lock, lock_file};
 use super::{cgroup, namespaces, owner};
 use crate::layout::record_file;
 
@@ -24,7 +24,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to keep when a local cluster is torn down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
+pub enum Retain {
     /// Remove everything.
     Nothing,
     /// Keep data, certificates and logs for the next `up`.
@@ -33,7 +33,7 @@ pub enum Leave {
 
 /// The resources of a local cluster that currently exist on the host.
 #[derive(Debug, Default)]
-struct Made {
+struct HostResources {
     /// The members' directories and the directory of mount namespace pins.
     dirs: Vec<PathBuf>,
     /// The bind mounts that pin the cluster's network and mount namespaces.
@@ -45,69 +45,69 @@ struct Made {
 }
 
 /// Tears down the cluster in `dir`, if there is one. Calls `say` with a description of each step.
-pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Result<()> {
+pub fn tear_down(dir: &Path, leave: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
-    let made = Made::find(dir)?;
+    let resources = HostResources::find(dir)?;
     let mut failures = Vec::new();
 
-    say("processes".to_owned());
-    failures.extend(stop_recorded(&made, leave).err());
-    let mount_pins = made.pins.iter().filter(|pin| pin.starts_with(dir));
+    on_progress("processes".to_owned());
+    failures.extend(stop_recorded(&resources, leave).err());
+    let mount_pins = resources.pins.iter().filter(|pin| pin.starts_with(dir));
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
-    failures.extend(kill_members(&made).err());
-    failures.extend(cgroup::remove(&made.cgroups).err());
+    failures.extend(kill_members(&resources).err());
+    failures.extend(cgroup::remove(&resources.cgroups).err());
     // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as a missing
     // tracefs.
     let _no_tracefs = container_volume::remove_stale_traces();
-    say("namespaces and mounts".to_owned());
-    failures.extend(remove_pins(&made).err());
-    failures.extend(made.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
+    on_progress("namespaces and mounts".to_owned());
+    failures.extend(remove_pins(&resources).err());
+    failures.extend(resources.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
     // Delete files only if everything was unmounted: a remaining mount may hold files that aren't ours.
     if failures.is_empty() {
-        say("files".to_owned());
-        failures.extend(remove_files(dir, &made, leave).err());
+        on_progress("files".to_owned());
+        failures.extend(remove_files(dir, &resources, leave).err());
     }
-    all_of(failures)
+    combine_errors(failures)
 }
 
-impl Made {
+impl HostResources {
     /// Discovers the resources of the cluster in `dir`. If `dir` has no cluster record, none of its contents
     /// count as the cluster's.
     fn find(dir: &Path) -> Result<Self> {
-        let mut made = Self::default();
+        let mut resources = Self::default();
         if record_file(dir).exists() {
-            made.dirs = member_dirs(dir)?.into_values().collect();
-            made.dirs.push(pins_dir(dir));
-            made.dirs.extend(OUTSIDE_DIRS.map(|name| dir.join(name)));
-            made.pins = entries(&pins_dir(dir))?;
+            resources.dirs = member_dirs(dir)?.into_values().collect();
+            resources.dirs.push(pins_dir(dir));
+            resources.dirs.extend(HELPER_DIRS.map(|name| dir.join(name)));
+            resources.pins = entries(&pins_dir(dir))?;
         }
         // Host-wide names are derived from the directory's path, so they can be found even without a record.
-        let record = Record::load(dir).ok().flatten();
-        let record = record.map_or_else(|| Record::without_members(dir), Ok)?;
+        let record = ClusterRecord::load(dir).ok().flatten();
+        let record = record.map_or_else(|| ClusterRecord::without_members(dir), Ok)?;
         if owner::is_owner(dir, &record.layout)? {
-            made.pins.extend(namespaces::find_netns(&record.layout)?);
-            made.cgroups = record.cgroups;
-            made.mark = Some(record.layout.owner_mark());
+            resources.pins.extend(namespaces::find_netns(&record.layout)?);
+            resources.cgroups = record.cgroups;
+            resources.mark = Some(record.layout.owner_mark());
         }
-        Ok(made)
+        Ok(resources)
     }
 }
 
 /// Stops the daemons that have a process record: gracefully if the data is kept, otherwise with SIGKILL.
-fn stop_recorded(made: &Made, leave: Leave) -> Result<()> {
-    let records = made.dirs.iter().map(|dir| dir.join("process.json"));
+fn stop_recorded(resources: &HostResources, leave: Retain) -> Result<()> {
+    let records = resources.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
     match leave {
-        Leave::Nothing => process::kill(&recorded),
-        Leave::Data => process::stop(&recorded, STOP_TIMEOUT),
+        Retain::Nothing => process::kill(&recorded),
+        Retain::Data => process::stop(&recorded, STOP_TIMEOUT),
     }
 }
 
 /// Kills all processes in the cluster's namespaces: shims, shells and unrecorded daemons. Repeats until none
 /// is left, because a process may fork while being killed.
-fn kill_members(made: &Made) -> Result<()> {
+fn kill_members(resources: &HostResources) -> Result<()> {
     loop {
-        let members = process::members_of(&made.pins)?;
+        let members = process::members_of(&resources.pins)?;
         if members.is_empty() {
             return Ok(());
         }
@@ -115,19 +115,19 @@ fn kill_members(made: &Made) -> Result<()> {
     }
 }
 
-fn remove_pins(made: &Made) -> Result<()> {
-    match made.pins.as_slice() {
+fn remove_pins(resources: &HostResources) -> Result<()> {
+    match resources.pins.as_slice() {
         [] => Ok(()),
-        pins => all_of(namespaces::remove_pins(pins)?),
+        pins => combine_errors(namespaces::remove_pins(pins)?),
     }
 }
 
-fn remove_files(dir: &Path, made: &Made, leave: Leave) -> Result<()> {
+fn remove_files(dir: &Path, resources: &HostResources, leave: Retain) -> Result<()> {
     if record_file(dir).exists() {
-        files_of(dir, made, leave).iter().try_for_each(|path| remove(path))?;
+        files_of(dir, resources, leave).iter().try_for_each(|path| remove(path))?;
     }
-    made.mark.iter().try_for_each(|mark| remove(mark))?;
-    if leave == Leave::Nothing {
+    resources.mark.iter().try_for_each(|mark| remove(mark))?;
+    if leave == Retain::Nothing {
         remove(&lock_file(dir))?;
         // Keep the directory if it contains unrelated files.
         let _ = fs::remove_dir(dir);
@@ -136,25 +136,25 @@ fn remove_files(dir: &Path, made: &Made, leave: Leave) -> Result<()> {
 }
 
 /// Returns the paths to delete from a cluster's directory.
-fn files_of(dir: &Path, made: &Made, leave: Leave) -> Vec<PathBuf> {
+fn files_of(dir: &Path, resources: &HostResources, leave: Retain) -> Vec<PathBuf> {
     match leave {
-        Leave::Data => {
+        Retain::Data => {
             let temporary = |dir: &PathBuf| ["process.json", SOCKET].map(|file| dir.join(file));
-            made.dirs.iter().flat_map(temporary).chain([pins_dir(dir)]).collect()
+            resources.dirs.iter().flat_map(temporary).chain([pins_dir(dir)]).collect()
         }
-        Leave::Nothing => {
+        Retain::Nothing => {
             let ours = ["ca", "admin", "logs"].map(|name| dir.join(name));
             // Delete the record last, so that `down` can be retried after a failure.
-            made.dirs.iter().cloned().chain(ours).chain([record_file(dir)]).collect()
+            resources.dirs.iter().cloned().chain(ours).chain([record_file(dir)]).collect()
         }
     }
 }
 
 /// Combines all failures into one error.
-fn all_of(failures: Vec<anyhow::Error>) -> Result<()> {
+fn combine_errors(failures: Vec<anyhow::Error>) -> Result<()> {
     if failures.is_empty() {
         return Ok(());
     }
-    let told: Vec<String> = failures.iter().map(|failure| format!("{failure:#}")).collect();
-    Err(anyhow!(told.join("; ")))
+    let messages: Vec<String> = failures.iter().map(|failure| format!("{failure:#}")).collect();
+    Err(anyhow!(messages.join("; ")))
 }

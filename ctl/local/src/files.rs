@@ -8,7 +8,8 @@ use anyhow::{Context, Result};
 
 /// Replaces a file's contents atomically: readers see either the old or the new contents.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
-    dray_linux::file::replace_file(file, content).with_context(|| format!("failed to write {}", file.display()))
+    dray_linux::file::replace_file(file, content)
+        .with_context(|| format!("failed to write {}", file.display()))
 }
 
 /// Removes a file, symlink or directory tree. Succeeds if the path doesn't exist.

@@ -15,16 +15,16 @@ use super::layout::{Layout, Member, Role};
 use super::process::Process;
 
 /// Timeout for a status query to one scheduler.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait for new schedulers to start and accept the bootstrap request.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between health checks of all members.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of log lines shown when a daemon has exited.
-const LAST_LINES: usize = 15;
+const LOG_TAIL_LINES: usize = 15;
 
 /// The health of a member of a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub enum Health {
 
 impl Health {
     /// Whether the member is ready or has no daemon to check.
-    pub fn is_good(self) -> bool {
+    pub fn is_healthy(self) -> bool {
         match self {
             Self::Leader | Self::Follower | Self::Ready | Self::None => true,
             Self::NotReady | Self::Dead => false,
@@ -53,7 +53,7 @@ impl Health {
     }
 
     /// Returns the label used in both human-readable and machine-readable output.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
             Self::Follower => "follower",
@@ -67,7 +67,7 @@ impl Health {
 
 /// The schedulers' responses to one round of status queries.
 #[derive(Debug, Default)]
-struct Said {
+struct SchedulerResponses {
     /// Each scheduler's status response, by scheduler number.
     status: BTreeMap<u8, StatusResponse>,
     /// Names of the ready nodes.
@@ -75,31 +75,39 @@ struct Said {
 }
 
 /// Checks the health of every member once.
-pub(crate) async fn look(layout: &Layout) -> BTreeMap<Member, Health> {
-    let said = ask_all(layout).await;
-    layout.members().into_iter().map(|member| (member, health(layout, member, &said))).collect()
+pub(crate) async fn check_all(layout: &Layout) -> BTreeMap<Member, Health> {
+    let responses = query_all(layout).await;
+    layout.members().into_iter().map(|member| (member, health(layout, member, &responses))).collect()
 }
 
 /// Waits until all members are healthy. Fails if a daemon exits or the timeout expires. Calls `say` with the
 /// members that aren't ready yet.
-pub(crate) async fn wait(layout: &Layout, patience: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
-    let deadline = Instant::now() + patience;
+pub(crate) async fn wait(
+    layout: &Layout,
+    timeout: Duration,
+    on_progress: &mut dyn FnMut(String),
+) -> Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let health = look(layout).await;
+        let health = check_all(layout).await;
         check_alive(layout)?;
         let missing: Vec<String> = health
             .iter()
-            .filter(|(_, health)| !health.is_good())
+            .filter(|(_, health)| !health.is_healthy())
             .map(|(member, _)| member.to_string())
             .collect();
         if missing.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("timed out waiting for {} to become ready; see {}", missing.join(", "), layout.dir.join("logs").display());
+            bail!(
+                "timed out waiting for {} to become ready; see {}",
+                missing.join(", "),
+                layout.dir.join("logs").display()
+            );
         }
-        say(format!("waiting for {}", missing.join(", ")));
-        tokio::time::sleep(POLL).await;
+        on_progress(format!("waiting for {}", missing.join(", ")));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -118,7 +126,7 @@ pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
             }
             Err(_) => check_alive(layout)?,
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -133,7 +141,7 @@ async fn connect(socket: &Path) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("unix://{}", socket.display()))?.connect().await?)
 }
 
-fn health(layout: &Layout, member: Member, said: &Said) -> Health {
+fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> Health {
     if !member.has_process() {
         return Health::None;
     }
@@ -141,15 +149,15 @@ fn health(layout: &Layout, member: Member, said: &Said) -> Health {
         return Health::Dead;
     }
     match member.role {
-        Role::Scheduler => scheduler_health(member.number, said),
-        Role::Node | Role::Client if said.nodes.contains(&member.to_string()) => Health::Ready,
+        Role::Scheduler => scheduler_health(member.number, responses),
+        Role::Node | Role::Client if responses.nodes.contains(&member.to_string()) => Health::Ready,
         Role::Node | Role::Client => Health::NotReady,
     }
 }
 
 /// Returns a scheduler's health. A scheduler is healthy if it responds and knows the leader.
-fn scheduler_health(number: u8, said: &Said) -> Health {
-    let Some(status) = said.status.get(&number) else { return Health::NotReady };
+fn scheduler_health(number: u8, responses: &SchedulerResponses) -> Health {
+    let Some(status) = responses.status.get(&number) else { return Health::NotReady };
     match status.schedulers.iter().find(|scheduler| scheduler.leader) {
         Some(leader) if leader.id == u64::from(number) => Health::Leader,
         Some(_) => Health::Follower,
@@ -157,34 +165,34 @@ fn scheduler_health(number: u8, said: &Said) -> Health {
     }
 }
 
-async fn ask_all(layout: &Layout) -> Said {
-    let mut said = Said::default();
+async fn query_all(layout: &Layout) -> SchedulerResponses {
+    let mut responses = SchedulerResponses::default();
     for number in 1..=layout.schedulers {
         let Ok(Ok((status, nodes))) =
-            tokio::time::timeout(ANSWER_TIMEOUT, ask(&layout.socket(Member::scheduler(number)))).await
+            tokio::time::timeout(STATUS_TIMEOUT, query(&layout.socket(Member::scheduler(number)))).await
         else {
             continue;
         };
-        said.status.insert(number, status);
-        said.nodes = nodes;
+        responses.status.insert(number, status);
+        responses.nodes = nodes;
     }
-    said
+    responses
 }
 
 /// Queries one scheduler for the cluster status and the names of the ready nodes.
-async fn ask(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
+async fn query(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
     let channel = connect(socket).await?;
     let status = ClusterClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner();
     let nodes = NodesClient::new(channel).list(ListRequest::default()).await?.into_inner().nodes;
-    let heard = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
-    Ok((status, heard.map(|node| node.name).collect()))
+    let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
+    Ok((status, ready.map(|node| node.name).collect()))
 }
 
-/// Returns the last `LAST_LINES` lines of a log file.
+/// Returns the last `LOG_TAIL_LINES` lines of a log file.
 fn last_lines(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
 #[cfg(test)]
@@ -192,35 +200,35 @@ mod tests {
     use super::*;
     use dray_proto::v1::SchedulerStatus;
 
-    fn answer(leader: Option<u64>) -> StatusResponse {
+    fn response(leader: Option<u64>) -> StatusResponse {
         let scheduler = |id| SchedulerStatus { id, leader: Some(id) == leader, ..SchedulerStatus::default() };
         StatusResponse { schedulers: (1..=3).map(scheduler).collect(), ..StatusResponse::default() }
     }
 
     #[test]
-    fn a_scheduler_is_what_it_says_itself() {
+    fn scheduler_health_follows_its_own_status() {
         let check = |number: u8, status: Option<StatusResponse>, want: Health| {
             let status = status.map(|status| (number, status)).into_iter().collect();
-            assert_eq!(scheduler_health(number, &Said { status, nodes: Vec::new() }), want);
+            assert_eq!(scheduler_health(number, &SchedulerResponses { status, nodes: Vec::new() }), want);
         };
         check(1, None, Health::NotReady);
-        check(1, Some(answer(None)), Health::NotReady);
-        check(1, Some(answer(Some(1))), Health::Leader);
-        check(1, Some(answer(Some(2))), Health::Follower);
+        check(1, Some(response(None)), Health::NotReady);
+        check(1, Some(response(Some(1))), Health::Leader);
+        check(1, Some(response(Some(2))), Health::Follower);
     }
 
     #[tokio::test]
-    async fn a_cluster_that_was_never_started_is_dead() {
+    async fn unstarted_cluster_is_dead() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1 };
-        let health: Vec<Health> = look(&layout).await.into_values().collect();
+        let health: Vec<Health> = check_all(&layout).await.into_values().collect();
         assert_eq!(health, [Health::Dead, Health::Dead, Health::None]);
         let error = wait(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();
         assert!(error.to_string().starts_with("scheduler-1 exited"), "{error}");
     }
 
     #[test]
-    fn the_end_of_a_log_is_its_last_lines() {
+    fn last_lines_returns_log_tail() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         fs::write(&log, (0..100).map(|n| format!("{n}\n")).collect::<String>()).unwrap();

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_cluster_fits_its_network() {
+    fn largest_cluster_has_unique_addresses() {
         let largest = Layout { schedulers: MAX_SCHEDULERS, nodes: MAX_NODES, ..layout(DEFAULT_DIR) };
         let mut addresses: Vec<Ipv4Addr> = largest.members().into_iter().map(Member::underlay).collect();
         addresses.sort_unstable();
@@ -310,13 +310,13 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_many_similar_directories_differ() {
+    fn similar_directories_get_distinct_names() {
         let names: BTreeSet<String> = (0..10_000).map(|n| layout(&format!("/tmp/c{n}")).cgroup()).collect();
         assert_eq!(names.len(), 10_000);
     }
 
     #[test]
-    fn clusters_in_different_directories_do_not_meet() {
+    fn clusters_in_different_directories_do_not_collide() {
         let (default, one, other) = (layout(DEFAULT_DIR), layout("/tmp/c1"), layout("/tmp/c2"));
         let node =
             |layout: &Layout| layout.netns(Member::node(1)).file_name().unwrap().to_str().unwrap().to_owned();

@@ -10,7 +10,7 @@
 //!
 //! The host's network configuration isn't changed: `clusterctl` reaches the schedulers through Unix sockets
 //! in the cluster's directory. Everything that [`Cluster::up`] creates is either in that directory or has a
-//! name derived from it, and [`take_down`] removes exactly those resources. `owner.rs` explains how name
+//! name derived from it, and [`tear_down`] removes exactly those resources. `owner.rs` explains how name
 //! collisions between directories are handled.
 //!
 //! Errors are human-readable messages. Callers should print them, not match on them.
@@ -19,11 +19,11 @@ mod binaries;
 mod cgroup;
 mod config;
 mod down;
+mod external;
 mod files;
 mod health;
 mod layout;
 mod namespaces;
-mod outside;
 mod owner;
 mod process;
 mod state;
@@ -32,26 +32,26 @@ mod tests;
 mod tls;
 mod up;
 
-pub use self::binaries::Programs;
-pub use self::down::{Leave, take_down};
+pub use self::binaries::Binaries;
+pub use self::down::{Retain, tear_down};
 pub use self::health::Health;
 pub use self::layout::{DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Role, sockets};
-pub use self::up::Wish;
+pub use self::up::UpOptions;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use container_network::{NetNs, Wire};
+use container_network::{NetNs, VirtualSwitch};
 use nix::sys::signal::Signal;
 
 use self::process::Process;
-use self::state::Record;
+use self::state::ClusterRecord;
 
 /// The observed state of a member of a local cluster.
 #[derive(Debug)]
-pub struct State {
+pub struct MemberState {
     pub health: Health,
     /// PID of the member's daemon, if it is running.
     pub pid: Option<i32>,
@@ -62,26 +62,26 @@ pub struct State {
 /// A local cluster, running or stopped.
 #[derive(Debug)]
 pub struct Cluster {
-    record: Record,
+    record: ClusterRecord,
 }
 
 impl Cluster {
     /// Opens the cluster in `dir`, or returns `None` if there is none.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
-        Ok(Record::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
+        Ok(ClusterRecord::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
     }
 
     /// Starts the cluster in `dir`, creating it if needed. Calls `say` with a description of each step.
     pub async fn up(
         dir: &Path,
-        wish: &Wish,
-        programs: &Programs,
-        say: &mut dyn FnMut(String),
+        options: &UpOptions,
+        binaries: &Binaries,
+        on_progress: &mut dyn FnMut(String),
     ) -> Result<Self> {
         let dir = layout::resolve(dir)?;
         let _held = up::open_dir(&dir)?;
-        let mut record = up::plan_cluster(&dir, Record::open(&dir)?, wish)?;
-        up::bring_up(&record, programs, say).await?;
+        let mut record = up::plan_cluster(&dir, ClusterRecord::open(&dir)?, options)?;
+        up::bring_up(&record, binaries, on_progress).await?;
         if !record.is_bootstrapped {
             health::bootstrap(&record.layout).await?;
             record.is_bootstrapped = true;
@@ -92,8 +92,8 @@ impl Cluster {
 
     /// Waits until all members are healthy. Fails if a daemon exits or the timeout expires. Calls `say` with
     /// the members that aren't ready yet.
-    pub async fn until_ready(&self, timeout: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
-        health::wait(self.layout(), timeout, say).await?;
+    pub async fn until_ready(&self, timeout: Duration, on_progress: &mut dyn FnMut(String)) -> Result<()> {
+        health::wait(self.layout(), timeout, on_progress).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
     }
 
@@ -103,35 +103,36 @@ impl Cluster {
     }
 
     /// Returns the current state of every member.
-    pub async fn look(&self) -> Result<BTreeMap<Member, State>> {
+    pub async fn status(&self) -> Result<BTreeMap<Member, MemberState>> {
         // A stopped cluster has no fabric namespace, and a status check must not create one.
         let wire = match NetNs::open(&self.layout().fabric()) {
-            Ok(fabric) => Some(Wire::ensure(&fabric).await?),
+            Ok(fabric) => Some(VirtualSwitch::ensure(&fabric).await?),
             Err(_) => None,
         };
         let mut states = BTreeMap::new();
-        for (member, health) in health::look(self.layout()).await {
+        for (member, health) in health::check_all(self.layout()).await {
             let is_connected = match &wire {
                 Some(wire) => wire.is_connected(&member.to_string()).await?,
                 None => false,
             };
             let pid = Process::of(self.layout(), member).map(|process| process.pid);
-            states.insert(member, State { health, pid, is_connected });
+            states.insert(member, MemberState { health, pid, is_connected });
         }
         Ok(states)
     }
 
     /// Starts a member's daemon. Fails if it is already running.
-    pub fn start(&self, member: Member, programs: &Programs) -> Result<()> {
+    pub fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
         ensure!(member.has_process(), "{member} has no daemon");
-        let started = up::start_member(self.layout(), member, programs)?;
+        let started = up::start_member(self.layout(), member, binaries)?;
         started.map(drop).with_context(|| format!("{member} is already running"))
     }
 
     /// Sends a signal to a member's daemon. For SIGKILL, also waits for the process to exit.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
         ensure!(member.has_process(), "{member} has no daemon");
-        let process = Process::of(self.layout(), member).with_context(|| format!("{member} is not running"))?;
+        let process =
+            Process::of(self.layout(), member).with_context(|| format!("{member} is not running"))?;
         match signal {
             Signal::SIGKILL => process::kill(&[process]),
             other => process.signal(other).map(drop),
@@ -148,8 +149,8 @@ impl Cluster {
         Ok(self.wire().await?.join(&member.to_string()).await?)
     }
 
-    async fn wire(&self) -> Result<Wire> {
-        Ok(Wire::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
+    async fn wire(&self) -> Result<VirtualSwitch> {
+        Ok(VirtualSwitch::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
     }
 
     /// Runs `work` on a new thread inside a member's namespaces. Processes that `work` spawns inherit them.

@@ -67,7 +67,7 @@ pub(crate) fn ensure_mount_namespace(layout: &Layout, node: Member) -> Result<()
         return Ok(());
     }
     ensure_private_mount(&layout.pins())?;
-    let namespace = on_thread(make_mount_namespace).context("failed to create a mount namespace")?;
+    let namespace = on_thread(create_mount_namespace).context("failed to create a mount namespace")?;
     bind_namespace(&namespace, &pin)
 }
 
@@ -94,9 +94,11 @@ pub(crate) fn inside<T: Send>(
         Role::Scheduler | Role::Client => None,
     };
     on_thread(move || {
-        setns(&network, CloneFlags::CLONE_NEWNET).with_context(|| format!("failed to enter the network namespace of {member}"))?;
+        setns(&network, CloneFlags::CLONE_NEWNET)
+            .with_context(|| format!("failed to enter the network namespace of {member}"))?;
         if let Some(mounts) = mounts {
-            join_mounts(&mounts).with_context(|| format!("failed to enter the mount namespace of {member}"))?;
+            join_mounts(&mounts)
+                .with_context(|| format!("failed to enter the mount namespace of {member}"))?;
         }
         work()
     })
@@ -127,9 +129,10 @@ fn join_mounts(namespace: &File) -> nix::Result<()> {
 
 /// Moves the calling thread into a new mount namespace with its own `/run`. The mounts are slaves: a node's
 /// mounts don't propagate to the host, but the host's unmounts propagate to the node.
-fn make_mount_namespace() -> Result<OwnedFd> {
+fn create_mount_namespace() -> Result<OwnedFd> {
     unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("failed to make / a slave mount")?;
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
+        .context("failed to make / a slave mount")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755")).context("failed to mount /run")?;
     Ok(File::open("/proc/thread-self/ns/mnt")?.into())
@@ -191,7 +194,8 @@ fn is_mount_point(path: &Path) -> Result<bool> {
 }
 
 fn mount_points() -> Result<Vec<PathBuf>> {
-    let table = fs::read_to_string("/proc/thread-self/mountinfo").context("failed to read the mount table")?;
+    let table =
+        fs::read_to_string("/proc/thread-self/mountinfo").context("failed to read the mount table")?;
     Ok(table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape).collect())
 }
 

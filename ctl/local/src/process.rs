@@ -26,7 +26,7 @@ use super::files::replace;
 use super::layout::{Layout, Member};
 
 /// Polling interval while waiting for a process to exit.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A process, identified by PID and start time to guard against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub(crate) struct Process {
 
 /// The contents of a `process.json` file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Record {
+struct ProcessRecord {
     process: Process,
     /// The path that the record was written to, used to detect copied directories.
     file: PathBuf,
@@ -78,7 +78,9 @@ impl Process {
         }
         match nix::sys::signal::kill(Pid::from_raw(self.pid), signal) {
             Err(Errno::ESRCH) => Ok(false),
-            sent => sent.map(|()| true).with_context(|| format!("failed to send {signal} to process {}", self.pid)),
+            sent => sent
+                .map(|()| true)
+                .with_context(|| format!("failed to send {signal} to process {}", self.pid)),
         }
     }
 
@@ -87,13 +89,13 @@ impl Process {
     /// directory stays valid.
     pub(crate) fn load(file: &Path) -> Option<Self> {
         let text = fs::read(file).ok()?;
-        let record: Record = serde_json::from_slice(&text).ok()?;
+        let record: ProcessRecord = serde_json::from_slice(&text).ok()?;
         (record.file == file || !record.file.exists()).then_some(record.process)
     }
 
     /// Atomically writes the process's record to `file`.
     pub(crate) fn store(self, file: &Path) -> Result<()> {
-        replace(file, &serde_json::to_vec(&Record { process: self, file: file.to_owned() })?)
+        replace(file, &serde_json::to_vec(&ProcessRecord { process: self, file: file.to_owned() })?)
     }
 }
 
@@ -154,19 +156,19 @@ pub(crate) fn kill(processes: &[Process]) -> Result<()> {
     for process in processes {
         process.signal(Signal::SIGKILL)?;
     }
-    let patience = Duration::from_secs(10);
-    ensure!(wait_gone(processes, patience), "processes {processes:?} are still running 10s after SIGKILL");
+    let timeout = Duration::from_secs(10);
+    ensure!(wait_gone(processes, timeout), "processes {processes:?} are still running 10s after SIGKILL");
     Ok(())
 }
 
-fn wait_gone(processes: &[Process], patience: Duration) -> bool {
-    let deadline = Instant::now() + patience;
+fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     loop {
         let left = processes.iter().any(|process| process.is_alive());
         if !left || Instant::now() > deadline {
             return !left;
         }
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_has_its_own_session_and_log() {
+    fn daemon_has_own_session_and_log() {
         let dir = tempfile::tempdir().unwrap();
         let program = script(dir.path(), "echo \"$1 $2\"; echo oops >&2; exec sleep 60");
         let log = dir.path().join("log");
@@ -216,7 +218,7 @@ mod tests {
         let process = start(&Daemon { program: &program, arguments: &arguments, log: &log }).unwrap();
         let deadline = Instant::now() + Duration::from_secs(5);
         while fs::read_to_string(&log).unwrap() != "--config /c.toml\noops\n" && Instant::now() < deadline {
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         assert_eq!(fs::read_to_string(&log).unwrap(), "--config /c.toml\noops\n");
         let session = nix::unistd::getsid(Some(Pid::from_raw(process.pid))).unwrap();
@@ -227,20 +229,20 @@ mod tests {
     }
 
     #[test]
-    fn one_that_ignores_the_request_is_killed() {
+    fn stop_kills_process_that_ignores_sigterm() {
         let dir = tempfile::tempdir().unwrap();
         let program = script(dir.path(), "trap '' TERM; echo ready; while :; do sleep 1; done");
         let log = dir.path().join("log");
         let process = start(&Daemon { program: &program, arguments: &[], log: &log }).unwrap();
         while fs::read_to_string(&log).unwrap().is_empty() {
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         stop(&[process], Duration::from_millis(50)).unwrap();
         assert!(!process.is_alive());
     }
 
     #[test]
-    fn another_process_with_the_same_id_is_left_alone() {
+    fn reused_pid_is_not_signaled() {
         let this = Process::find(i32::try_from(std::process::id()).unwrap()).unwrap();
         let earlier = Process { started: this.started - 1, ..this };
         assert!(this.is_alive() && !earlier.is_alive());
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn records_survive_and_nonsense_is_none() {
+    fn record_round_trips_and_rejects_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let record = dir.path().join("process.json");
         assert_eq!(Process::load(&record), None);

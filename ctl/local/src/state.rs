@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use super::config::Choices;
+use super::config::ClusterSettings;
 use super::files::replace;
 use super::layout::Layout;
 use super::{cgroup, owner};
@@ -18,11 +18,11 @@ use super::{cgroup, owner};
 /// The persisted description of a local cluster. Written before any resource is created, so that teardown can
 /// find everything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct ClusterRecord {
     /// The cluster's directory and size.
     pub(crate) layout: Layout,
     /// The settings from which the daemons' configuration is generated.
-    pub(crate) choices: Choices,
+    pub(crate) choices: ClusterSettings,
     /// The directories of the containers' cgroup, one per hierarchy.
     pub(crate) cgroups: Vec<PathBuf>,
     /// Whether the Raft cluster has been bootstrapped. It is never bootstrapped twice, even if the
@@ -36,15 +36,15 @@ pub(crate) struct Lock {
     _file: Flock<File>,
 }
 
-impl Record {
+impl ClusterRecord {
     /// Opens the record of the cluster in `dir`, or returns `None` if there is none. If the directory was
     /// copied or moved, the cluster gets new names derived from the new path.
     pub(crate) fn open(dir: &Path) -> Result<Option<Self>> {
         let Some(record) = Self::load(dir)? else { return Ok(None) };
-        if record.layout.dir == dir { Ok(Some(record)) } else { record.settled_in(dir).map(Some) }
+        if record.layout.dir == dir { Ok(Some(record)) } else { record.relocated_to(dir).map(Some) }
     }
 
-    fn settled_in(self, dir: &Path) -> Result<Self> {
+    fn relocated_to(self, dir: &Path) -> Result<Self> {
         ensure!(
             !owner::is_owner(dir, &self.layout)?,
             "{here} was moved from {before} while its cluster was running; stop the cluster with `clusterctl local down \
@@ -53,10 +53,10 @@ impl Record {
             before = self.layout.dir.display(),
         );
         let layout = Layout { dir: dir.to_owned(), ..self.layout };
-        let place = cgroup::place(&layout.cgroup())?;
+        let place = cgroup::locate(&layout.cgroup())?;
         Ok(Self {
             layout,
-            choices: Choices { cgroup: place.configured, ..self.choices },
+            choices: ClusterSettings { cgroup: place.configured, ..self.choices },
             cgroups: place.dirs,
             is_bootstrapped: self.is_bootstrapped,
         })
@@ -65,8 +65,8 @@ impl Record {
     /// Returns a placeholder record for a directory that has no valid one.
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
         let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0 };
-        let cgroups = cgroup::place(&layout.cgroup())?.dirs;
-        Ok(Self { layout, choices: Choices::default(), cgroups, is_bootstrapped: false })
+        let cgroups = cgroup::locate(&layout.cgroup())?.dirs;
+        Ok(Self { layout, choices: ClusterSettings::default(), cgroups, is_bootstrapped: false })
     }
 
     /// Reads the record in `dir` without adjusting it for a moved directory. Returns `None` if there is none.
@@ -76,8 +76,8 @@ impl Record {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             bytes => {
                 let bytes = bytes.with_context(|| format!("failed to read {}", file.display()))?;
-                let record: Self =
-                    serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", file.display()))?;
+                let record: Self = serde_json::from_slice(&bytes)
+                    .with_context(|| format!("failed to parse {}", file.display()))?;
                 Ok(Some(record))
             }
         }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time() {
+    fn lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let held = lock(dir.path()).unwrap();
         assert!(lock(dir.path()).unwrap_err().to_string().starts_with("another `clusterctl local`"));
@@ -124,17 +124,17 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back() {
+    fn record_round_trips() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Record::load(dir.path()).unwrap(), None);
+        assert_eq!(ClusterRecord::load(dir.path()).unwrap(), None);
         let layout = Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2 };
-        let record = Record {
+        let record = ClusterRecord {
             layout,
-            choices: Choices::default(),
+            choices: ClusterSettings::default(),
             cgroups: vec!["/sys/fs/cgroup/x".into()],
             is_bootstrapped: true,
         };
         record.store().unwrap();
-        assert_eq!(Record::load(dir.path()).unwrap(), Some(record));
+        assert_eq!(ClusterRecord::load(dir.path()).unwrap(), Some(record));
     }
 }

@@ -6,18 +6,18 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-use super::down::{Leave, take_down};
+use super::down::{Retain, tear_down};
 use super::layout::{Layout, Member};
 use super::namespaces;
 use super::process::{self, Process};
-use super::state::Record;
-use super::up::{Wish, bring_up, open_dir, plan_cluster, start_member};
-use crate::binaries::Programs;
+use super::state::ClusterRecord;
+use super::up::{UpOptions, bring_up, open_dir, plan_cluster, start_member};
+use crate::binaries::Binaries;
 
 /// A test cluster in a temporary directory, torn down on drop.
 struct Cluster {
-    record: Record,
-    programs: Programs,
+    record: ClusterRecord,
+    binaries: Binaries,
     dir: tempfile::TempDir,
 }
 
@@ -27,27 +27,27 @@ impl Cluster {
         let program = dir.path().join("placeholder");
         fs::write(&program, "#!/bin/sh\nexec sleep 600\n").unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        let programs = Programs {
+        let binaries = Binaries {
             scheduler: program.clone(),
             hollow: program.clone(),
             clusterctl: program.clone(),
             agent: program,
         };
         let home = dir.path().join("cluster");
-        let wish = Wish { schedulers: Some(1), nodes: Some(2), ..Wish::default() };
-        let record = plan_cluster(&home, None, &wish).unwrap();
-        let cluster = Self { record, programs, dir };
+        let options = UpOptions { schedulers: Some(1), nodes: Some(2), ..UpOptions::default() };
+        let record = plan_cluster(&home, None, &options).unwrap();
+        let cluster = Self { record, binaries, dir };
         cluster.up_again().await;
         cluster
     }
 
     async fn up_again(&self) {
         let _held = open_dir(&self.layout().dir).unwrap();
-        bring_up(&self.record, &self.programs, &mut |_| ()).await.unwrap();
+        bring_up(&self.record, &self.binaries, &mut |_| ()).await.unwrap();
     }
 
-    fn down(&self, leave: Leave) {
-        take_down(&self.layout().dir, leave, &mut |_| ()).unwrap();
+    fn down(&self, leave: Retain) {
+        tear_down(&self.layout().dir, leave, &mut |_| ()).unwrap();
     }
 
     fn layout(&self) -> &Layout {
@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     /// Lists the mounts, namespaces and cgroups that the cluster has on the host.
-    fn traces(&self) -> Vec<String> {
+    fn leftovers(&self) -> Vec<String> {
         let home = self.layout().dir.to_str().unwrap();
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let mut traces: Vec<String> =
@@ -75,12 +75,12 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let _ = take_down(&self.layout().dir, Leave::Nothing, &mut |_| ());
+        let _ = tear_down(&self.layout().dir, Retain::Nothing, &mut |_| ());
     }
 }
 
 #[tokio::test]
-async fn a_cluster_comes_and_goes_without_a_trace() {
+async fn up_and_down_leave_nothing_behind() {
     let cluster = Cluster::up().await;
     let members = cluster.layout().members();
     let processes: Vec<Process> =
@@ -88,17 +88,21 @@ async fn a_cluster_comes_and_goes_without_a_trace() {
     assert!(processes.len() == 3 && processes.iter().all(|process| process.is_alive()));
 
     cluster.up_again().await;
-    assert_eq!(cluster.process(Member::node(1)), processes[1], "a second up must not restart running daemons");
+    assert_eq!(
+        cluster.process(Member::node(1)),
+        processes[1],
+        "a second up must not restart running daemons"
+    );
 
-    cluster.down(Leave::Nothing);
+    cluster.down(Retain::Nothing);
     assert!(!processes.iter().any(|process| process.is_alive()));
-    assert_eq!(cluster.traces(), [""; 0]);
+    assert_eq!(cluster.leftovers(), [""; 0]);
     assert!(!cluster.layout().dir.exists());
-    cluster.down(Leave::Nothing);
+    cluster.down(Retain::Nothing);
 }
 
 #[tokio::test]
-async fn members_are_on_one_wire_and_nodes_have_their_own_run() {
+async fn members_share_network_and_nodes_have_private_run() {
     let cluster = Cluster::up().await;
     let (layout, node) = (cluster.layout(), Member::node(1));
     let scheduler = Member::scheduler(1);
@@ -119,14 +123,14 @@ async fn members_are_on_one_wire_and_nodes_have_their_own_run() {
     assert!(seen_by(node) && !seen_by(Member::node(2)) && !seen_by(scheduler));
     // A node's /run survives an agent restart.
     process::kill(&[cluster.process(node)]).unwrap();
-    assert!(start_member(layout, node, &cluster.programs).unwrap().is_some());
-    assert!(start_member(layout, node, &cluster.programs).unwrap().is_none());
+    assert!(start_member(layout, node, &cluster.binaries).unwrap().is_some());
+    assert!(start_member(layout, node, &cluster.binaries).unwrap().is_none());
     let root = format!("/proc/{}/root/run/mark", cluster.process(node).pid);
     assert_eq!(fs::read_to_string(root).unwrap(), "node-1");
 }
 
 #[tokio::test]
-async fn kept_data_are_found_again() {
+async fn kept_data_survives_restart() {
     let cluster = Cluster::up().await;
     let layout = cluster.layout();
     let data = layout.data_dir(Member::scheduler(1)).join("log");
@@ -134,9 +138,10 @@ async fn kept_data_are_found_again() {
     let certificate = layout.member_dir(Member::node(1)).join("tls/cert.pem");
     let before = fs::read(&certificate).unwrap();
 
-    cluster.down(Leave::Data);
-    assert_eq!(cluster.traces(), [""; 0]);
-    let kept = plan_cluster(&layout.dir, Record::load(&layout.dir).unwrap(), &Wish::default()).unwrap();
+    cluster.down(Retain::Data);
+    assert_eq!(cluster.leftovers(), [""; 0]);
+    let kept =
+        plan_cluster(&layout.dir, ClusterRecord::load(&layout.dir).unwrap(), &UpOptions::default()).unwrap();
     assert_eq!(kept, cluster.record);
     cluster.up_again().await;
     assert_eq!(fs::read_to_string(&data).unwrap(), "entries");
@@ -144,7 +149,7 @@ async fn kept_data_are_found_again() {
 }
 
 #[tokio::test]
-async fn what_was_lost_track_of_goes_too() {
+async fn down_removes_untracked_resources() {
     let cluster = Cluster::up().await;
     let (layout, node) = (cluster.layout(), Member::node(1));
     // A daemon without a record, a shell in a namespace, a stray mount and a container's frozen cgroup.
@@ -161,32 +166,32 @@ async fn what_was_lost_track_of_goes_too() {
     let cgroup = cluster.record.cgroups[0].join("node-1/redis-0@1");
     fs::create_dir_all(&cgroup).unwrap();
 
-    cluster.down(Leave::Nothing);
+    cluster.down(Retain::Nothing);
     assert!(!daemon.is_alive() && !shell.wait().unwrap().success());
-    assert_eq!(cluster.traces(), [""; 0]);
+    assert_eq!(cluster.leftovers(), [""; 0]);
     assert!(!layout.dir.exists());
 }
 
 #[tokio::test]
-async fn a_half_made_cluster_goes_too() {
+async fn down_removes_partially_created_cluster() {
     let cluster = Cluster::up().await;
-    cluster.down(Leave::Nothing);
+    cluster.down(Retain::Nothing);
     // Simulate a crash during `up`: a record, a namespace, and a pin file that was never mounted.
     fs::create_dir_all(cluster.layout().pins()).unwrap();
     cluster.record.store().unwrap();
     namespaces::ensure_netns(&cluster.layout().netns(Member::node(2))).unwrap();
     fs::write(cluster.layout().netns(Member::node(1)), "").unwrap();
-    cluster.down(Leave::Nothing);
-    assert_eq!(cluster.traces(), [""; 0]);
+    cluster.down(Retain::Nothing);
+    assert_eq!(cluster.leftovers(), [""; 0]);
 
     // Simulate a directory that was deleted by hand, leaving only namespaces.
     namespaces::ensure_netns(&cluster.layout().netns(Member::node(2))).unwrap();
-    cluster.down(Leave::Nothing);
-    assert_eq!(cluster.traces(), [""; 0]);
+    cluster.down(Retain::Nothing);
+    assert_eq!(cluster.leftovers(), [""; 0]);
 }
 
 #[tokio::test]
-async fn nothing_of_it_is_in_the_machines_own_network() {
+async fn host_network_is_unchanged() {
     let links = || {
         let mut names: Vec<_> =
             fs::read_dir("/sys/class/net").unwrap().map(|e| e.unwrap().file_name()).collect();
@@ -200,20 +205,20 @@ async fn nothing_of_it_is_in_the_machines_own_network() {
 }
 
 #[tokio::test]
-async fn two_at_once_do_not_meet() {
+async fn concurrent_clusters_are_independent() {
     let (one, other) = (Cluster::up().await, Cluster::up().await);
     let kept = other.process(Member::node(1));
-    one.down(Leave::Nothing);
+    one.down(Retain::Nothing);
     assert!(kept.is_alive());
     assert_eq!(namespaces::find_netns(other.layout()).unwrap().len(), 5);
-    other.down(Leave::Nothing);
-    assert_eq!(other.traces(), [""; 0]);
+    other.down(Retain::Nothing);
+    assert_eq!(other.leftovers(), [""; 0]);
 }
 
 /// No two directories are known to yield the same names, so this test fakes a collision by reassigning the
 /// ownership marker.
 #[tokio::test]
-async fn what_another_directory_made_is_refused_and_spared() {
+async fn name_collision_is_rejected_and_owner_untouched() {
     let cluster = Cluster::up().await;
     let (home, mark) = (&cluster.layout().dir, cluster.layout().owner_mark());
     let other = cluster.dir.path().join("other");
@@ -226,62 +231,62 @@ async fn what_another_directory_made_is_refused_and_spared() {
     give(home, &other);
 
     let held = open_dir(home).unwrap();
-    let refused = bring_up(&cluster.record, &cluster.programs, &mut |_| ()).await.unwrap_err();
+    let refused = bring_up(&cluster.record, &cluster.binaries, &mut |_| ()).await.unwrap_err();
     drop(held);
     assert!(refused.to_string().contains(&format!("the local cluster in {}", other.display())), "{refused}");
-    cluster.down(Leave::Nothing);
+    cluster.down(Retain::Nothing);
     assert!(!home.exists());
     assert!(processes.iter().all(|process| process.is_alive()));
     assert_eq!(namespaces::find_netns(cluster.layout()).unwrap().len(), 5);
 
     give(&other, home);
-    cluster.down(Leave::Nothing);
+    cluster.down(Retain::Nothing);
     assert!(!processes.iter().any(|process| process.is_alive()));
-    assert_eq!(cluster.traces(), [""; 0]);
+    assert_eq!(cluster.leftovers(), [""; 0]);
 }
 
 #[tokio::test]
-async fn a_copied_directory_has_nothing_of_the_first() {
+async fn copied_directory_is_independent_of_original() {
     let cluster = Cluster::up().await;
     let (home, copy) = (&cluster.layout().dir, cluster.dir.path().join("copy"));
     for file in ["cluster.json", "scheduler-1/process.json", "node-1/process.json"] {
         fs::create_dir_all(copy.join(file).parent().unwrap()).unwrap();
         fs::copy(home.join(file), copy.join(file)).unwrap();
     }
-    let copied = Record::open(&copy).unwrap().unwrap();
+    let copied = ClusterRecord::open(&copy).unwrap().unwrap();
     assert_eq!(copied.layout.dir, copy);
     assert!(copied.cgroups.iter().all(|dir| !cluster.record.cgroups.contains(dir)));
 
-    take_down(&copy, Leave::Nothing, &mut |_| ()).unwrap();
+    tear_down(&copy, Retain::Nothing, &mut |_| ()).unwrap();
     assert!(!copy.exists());
     assert!(cluster.process(Member::scheduler(1)).is_alive() && cluster.process(Member::node(1)).is_alive());
     assert_eq!(namespaces::find_netns(cluster.layout()).unwrap().len(), 5);
 }
 
 #[tokio::test]
-async fn a_directory_that_was_moved_takes_its_cluster_along() {
+async fn moved_directory_keeps_its_cluster() {
     let mut cluster = Cluster::up().await;
     let process = cluster.process(Member::scheduler(1));
     // The helper processes are outside the cluster's namespaces, so they can be found only through their
     // records.
-    let outside = super::outside::OUTSIDE_DIRS
+    let outside = super::external::HELPER_DIRS
         .map(|dir| Process::load(&cluster.layout().dir.join(dir).join("process.json")));
     let moved = cluster.dir.path().join("moved");
     fs::rename(&cluster.layout().dir, &moved).unwrap();
-    let refused = Record::open(&moved).unwrap_err();
+    let refused = ClusterRecord::open(&moved).unwrap_err();
     assert!(refused.to_string().contains("was moved"), "{refused}");
-    take_down(&moved, Leave::Data, &mut |_| ()).unwrap();
+    tear_down(&moved, Retain::Data, &mut |_| ()).unwrap();
     assert!(outside.iter().all(|process| !process.unwrap().is_alive()));
     assert!(!process.is_alive());
-    assert_eq!(cluster.traces(), [""; 0]);
+    assert_eq!(cluster.leftovers(), [""; 0]);
 
-    cluster.record = Record::open(&moved).unwrap().unwrap();
+    cluster.record = ClusterRecord::open(&moved).unwrap().unwrap();
     cluster.up_again().await;
     assert_eq!(namespaces::find_netns(cluster.layout()).unwrap().len(), 5);
 }
 
 #[test]
-fn a_directory_without_a_cluster_is_left_alone() {
+fn down_ignores_directory_without_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let files =
         ["logs/mine", "admin/mine", "node-1/mine", "ns/mine", "lock"].map(|name| dir.path().join(name));
@@ -289,16 +294,16 @@ fn a_directory_without_a_cluster_is_left_alone() {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, "").unwrap();
     }
-    for leave in [Leave::Data, Leave::Nothing] {
-        take_down(dir.path(), leave, &mut |_| ()).unwrap();
+    for leave in [Retain::Data, Retain::Nothing] {
+        tear_down(dir.path(), leave, &mut |_| ()).unwrap();
         assert!(files.iter().all(|file| file.exists()), "{leave:?}");
     }
 }
 
 #[test]
-fn a_wait_for_the_lock_is_refused() {
+fn down_fails_while_locked() {
     let dir = tempfile::tempdir().unwrap();
     let _held = open_dir(dir.path()).unwrap();
-    let refused = take_down(dir.path(), Leave::Nothing, &mut |_| ()).unwrap_err();
+    let refused = tear_down(dir.path(), Retain::Nothing, &mut |_| ()).unwrap_err();
     assert!(refused.to_string().contains("another `clusterctl local`"), "{refused}");
 }

@@ -3,32 +3,32 @@
 //! Every step is idempotent, so the same command creates a cluster, restarts a stopped one with its data,
 //! adds nodes, or resumes an interrupted `up`.
 
-use crate::binaries::Programs;
+use crate::binaries::Binaries;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use container_network::Wire;
+use container_network::VirtualSwitch;
 use ipnet::Ipv4Net;
 
-use super::config::{self, Choices};
+use super::config::{self, ClusterSettings};
 use super::layout::{Layout, Member, Role, UNDERLAY_PREFIX};
 use super::process::{self, Daemon, Process};
-use super::state::{self, Record};
-use super::{cgroup, namespaces, outside, owner, tls};
+use super::state::{self, ClusterRecord};
+use super::{cgroup, external, namespaces, owner, tls};
 
 /// Default size and per-node capacity of a new cluster.
-const SCHEDULERS: u8 = 3;
-const NODES: u8 = 3;
-const CPU: &str = "2000m";
-const MEMORY: &str = "4Gi";
+const DEFAULT_SCHEDULERS: u8 = 3;
+const DEFAULT_NODES: u8 = 3;
+const DEFAULT_NODE_CPU: &str = "2000m";
+const DEFAULT_NODE_MEMORY: &str = "4Gi";
 
 /// Options for starting a local cluster. For a field that is `None`, an existing cluster keeps its value and
 /// a new one uses the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wish {
+pub struct UpOptions {
     /// Number of schedulers.
     pub schedulers: Option<u8>,
     /// Number of nodes.
@@ -49,10 +49,14 @@ pub struct Wish {
 }
 
 /// Computes the desired cluster record from the existing record, if any, and the user's options.
-pub(crate) fn plan_cluster(dir: &Path, existing: Option<Record>, wish: &Wish) -> Result<Record> {
-    let Some(mut record) = existing else { return new_cluster(dir, wish) };
+pub(crate) fn plan_cluster(
+    dir: &Path,
+    existing: Option<ClusterRecord>,
+    options: &UpOptions,
+) -> Result<ClusterRecord> {
+    let Some(mut record) = existing else { return new_cluster(dir, options) };
     let Layout { schedulers, nodes, .. } = record.layout;
-    let wanted = (wish.schedulers.unwrap_or(schedulers), wish.nodes.unwrap_or(nodes));
+    let wanted = (options.schedulers.unwrap_or(schedulers), options.nodes.unwrap_or(nodes));
     if wanted.0 != schedulers || wanted.1 < nodes {
         bail!(
             "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, and only adding nodes is supported; \
@@ -60,7 +64,7 @@ pub(crate) fn plan_cluster(dir: &Path, existing: Option<Record>, wish: &Wish) ->
             dir.display(),
         );
     }
-    if wish.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
+    if options.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
         bail!(
             "cannot change the timing of the existing cluster in {}: schedulers with different timing could run a \
             task twice; remove the cluster first with `clusterctl local down`",
@@ -68,30 +72,30 @@ pub(crate) fn plan_cluster(dir: &Path, existing: Option<Record>, wish: &Wish) ->
         );
     }
     record.layout.nodes = wanted.1;
-    choose(&mut record.choices, wish);
+    apply_options(&mut record.choices, options);
     Ok(record)
 }
 
-fn new_cluster(dir: &Path, wish: &Wish) -> Result<Record> {
+fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
     let layout = Layout {
         dir: dir.to_owned(),
-        schedulers: wish.schedulers.unwrap_or(SCHEDULERS),
-        nodes: wish.nodes.unwrap_or(NODES),
+        schedulers: options.schedulers.unwrap_or(DEFAULT_SCHEDULERS),
+        nodes: options.nodes.unwrap_or(DEFAULT_NODES),
     };
-    let place = cgroup::place(&layout.cgroup())?;
-    let mut choices = Choices {
-        cpu: CPU.to_owned(),
-        memory: MEMORY.to_owned(),
+    let place = cgroup::locate(&layout.cgroup())?;
+    let mut choices = ClusterSettings {
+        cpu: DEFAULT_NODE_CPU.to_owned(),
+        memory: DEFAULT_NODE_MEMORY.to_owned(),
         cgroup: place.configured,
-        ..Choices::default()
+        ..ClusterSettings::default()
     };
-    choose(&mut choices, wish);
-    choices.timing = config::timing(wish.timing.as_deref().unwrap_or_default(), choices.hollow);
-    Ok(Record { layout, choices, cgroups: place.dirs, is_bootstrapped: false })
+    apply_options(&mut choices, options);
+    choices.timing = config::timing(options.timing.as_deref().unwrap_or_default(), choices.hollow);
+    Ok(ClusterRecord { layout, choices, cgroups: place.dirs, is_bootstrapped: false })
 }
 
-fn choose(choices: &mut Choices, wish: &Wish) {
-    let Wish { hollow, labels, cpu, memory, isolated, .. } = wish.clone();
+fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {
+    let UpOptions { hollow, labels, cpu, memory, isolated, .. } = options.clone();
     choices.is_isolated = isolated.unwrap_or(choices.is_isolated);
     choices.hollow = hollow.unwrap_or(choices.hollow);
     choices.labels = labels.unwrap_or_else(|| std::mem::take(&mut choices.labels));
@@ -102,33 +106,33 @@ fn choose(choices: &mut Choices, wish: &Wish) {
 /// Creates the cluster's missing resources and starts the daemons that aren't running. Calls `say` with a
 /// description of each step.
 pub(crate) async fn bring_up(
-    record: &Record,
-    programs: &Programs,
-    say: &mut dyn FnMut(String),
+    record: &ClusterRecord,
+    binaries: &Binaries,
+    on_progress: &mut dyn FnMut(String),
 ) -> Result<()> {
     let layout = &record.layout;
     owner::claim(layout)?;
     // Persist the record before creating anything, so that `down` finds everything if a later step fails.
     record.store()?;
-    say("generating certificates and configuration".to_owned());
-    make_files(record)?;
-    say("creating network namespaces and the underlay network".to_owned());
-    make_network(layout).await?;
-    let joined = if record.choices.is_isolated { Ok(()) } else { outside::join(layout, programs).await };
+    on_progress("generating certificates and configuration".to_owned());
+    write_files(record)?;
+    on_progress("creating network namespaces and the underlay network".to_owned());
+    create_network(layout).await?;
+    let joined = if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
     for member in layout.members() {
-        if start_member(layout, member, programs)?.is_some() {
-            say(format!("started {member}"));
+        if start_member(layout, member, binaries)?.is_some() {
+            on_progress(format!("started {member}"));
         }
     }
     if let Err(error) = joined {
-        say(format!("tasks will have no external network access: {error:#}"));
+        on_progress(format!("tasks will have no external network access: {error:#}"));
     }
     Ok(())
 }
 
 /// Starts a member's daemon. Returns `None` if it is already running or the member has no daemon.
-pub(crate) fn start_member(layout: &Layout, member: Member, programs: &Programs) -> Result<Option<Process>> {
-    let Some(program) = programs.of(member.role) else { return Ok(None) };
+pub(crate) fn start_member(layout: &Layout, member: Member, binaries: &Binaries) -> Result<Option<Process>> {
+    let Some(program) = binaries.of(member.role) else { return Ok(None) };
     // The client member has a daemon, and so a config file, only if the cluster has hollow nodes.
     if Process::of(layout, member).is_some() || !layout.config(member).exists() {
         return Ok(None);
@@ -149,24 +153,24 @@ pub(crate) fn open_dir(dir: &Path) -> Result<state::Lock> {
         "invalid directory {}: must be outside of /run, because each node mounts its own /run",
         dir.display()
     );
-    make_dir(dir)?;
+    create_private_dir(dir)?;
     state::lock(dir)
 }
 
-fn make_files(record: &Record) -> Result<()> {
+fn write_files(record: &ClusterRecord) -> Result<()> {
     let layout = &record.layout;
-    make_dir(&layout.dir.join("logs"))?;
+    create_private_dir(&layout.dir.join("logs"))?;
     for member in layout.members() {
         let Some(text) = config::config(layout, member, &record.choices) else { continue };
-        make_dir(&layout.data_dir(member))?;
+        create_private_dir(&layout.data_dir(member))?;
         let file = layout.config(member);
         fs::write(&file, text).with_context(|| format!("failed to write {}", file.display()))?;
     }
     tls::ensure_certificates(layout)
 }
 
-async fn make_network(layout: &Layout) -> Result<()> {
-    let wire = Wire::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
+async fn create_network(layout: &Layout) -> Result<()> {
+    let wire = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
     for member in layout.members() {
         let machine = namespaces::ensure_netns(&layout.netns(member))?;
         let address = Ipv4Net::new(member.underlay(), UNDERLAY_PREFIX)?;
@@ -178,9 +182,13 @@ async fn make_network(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-fn make_dir(dir: &Path) -> Result<()> {
+fn create_private_dir(dir: &Path) -> Result<()> {
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(dir).with_context(|| format!("failed to create {}", dir.display()))
+    builder
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .with_context(|| format!("failed to create {}", dir.display()))
 }
 
 #[cfg(test)]
@@ -188,50 +196,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_cluster_has_defaults_and_an_old_one_keeps_its_choices() {
+    fn new_cluster_uses_defaults_and_existing_keeps_settings() {
         let dir = Path::new("/tmp/a-cluster");
-        let first = plan_cluster(dir, None, &Wish { nodes: Some(2), ..Wish::default() }).unwrap();
-        assert_eq!((first.layout.schedulers, first.layout.nodes), (SCHEDULERS, 2));
-        assert_eq!(first.choices.memory, MEMORY);
-        assert_eq!(plan_cluster(dir, Some(first.clone()), &Wish::default()).unwrap(), first);
+        let first = plan_cluster(dir, None, &UpOptions { nodes: Some(2), ..UpOptions::default() }).unwrap();
+        assert_eq!((first.layout.schedulers, first.layout.nodes), (DEFAULT_SCHEDULERS, 2));
+        assert_eq!(first.choices.memory, DEFAULT_NODE_MEMORY);
+        assert_eq!(plan_cluster(dir, Some(first.clone()), &UpOptions::default()).unwrap(), first);
 
-        let wish = Wish { nodes: Some(4), cpu: Some("500m".to_owned()), ..Wish::default() };
-        let grown = plan_cluster(dir, Some(first), &wish).unwrap();
+        let options = UpOptions { nodes: Some(4), cpu: Some("500m".to_owned()), ..UpOptions::default() };
+        let grown = plan_cluster(dir, Some(first), &options).unwrap();
         assert_eq!((grown.layout.nodes, grown.choices.cpu.as_str()), (4, "500m"));
-        assert_eq!(grown.choices.memory, MEMORY);
+        assert_eq!(grown.choices.memory, DEFAULT_NODE_MEMORY);
     }
 
     #[test]
-    fn the_timing_of_a_cluster_stays_as_it_was() {
+    fn timing_is_immutable() {
         let dir = Path::new("/tmp/a-cluster");
-        let record = plan_cluster(dir, None, &Wish::default()).unwrap();
+        let record = plan_cluster(dir, None, &UpOptions::default()).unwrap();
         let grown =
-            plan_cluster(dir, Some(record.clone()), &Wish { hollow: Some(9), ..Wish::default() }).unwrap();
+            plan_cluster(dir, Some(record.clone()), &UpOptions { hollow: Some(9), ..UpOptions::default() })
+                .unwrap();
         assert_eq!((grown.choices.hollow, grown.choices.timing), (9, Vec::new()));
-        let other = Wish { timing: Some(vec![("lease_ms".to_owned(), 9_000)]), ..Wish::default() };
+        let other = UpOptions { timing: Some(vec![("lease_ms".to_owned(), 9_000)]), ..UpOptions::default() };
         assert!(plan_cluster(dir, Some(record), &other).is_err());
         assert_eq!(
-            plan_cluster(dir, None, &Wish { hollow: Some(9), ..other }).unwrap().choices.timing.len(),
+            plan_cluster(dir, None, &UpOptions { hollow: Some(9), ..other }).unwrap().choices.timing.len(),
             1
         );
     }
 
     #[test]
-    fn voters_are_fixed_and_nodes_are_not_taken_away() {
+    fn rejects_changing_schedulers_or_removing_nodes() {
         let dir = Path::new("/tmp/a-cluster");
-        let record = plan_cluster(dir, None, &Wish::default()).unwrap();
-        for wish in [
-            Wish { schedulers: Some(5), ..Wish::default() },
-            Wish { schedulers: Some(1), ..Wish::default() },
-            Wish { nodes: Some(2), ..Wish::default() },
+        let record = plan_cluster(dir, None, &UpOptions::default()).unwrap();
+        for options in [
+            UpOptions { schedulers: Some(5), ..UpOptions::default() },
+            UpOptions { schedulers: Some(1), ..UpOptions::default() },
+            UpOptions { nodes: Some(2), ..UpOptions::default() },
         ] {
-            let error = plan_cluster(dir, Some(record.clone()), &wish).unwrap_err().to_string();
+            let error = plan_cluster(dir, Some(record.clone()), &options).unwrap_err().to_string();
             assert!(error.contains("3 schedulers and 3 nodes"), "{error}");
         }
     }
 
     #[test]
-    fn a_directory_that_nodes_would_not_see_is_refused() {
+    fn rejects_directory_under_run() {
         let error = open_dir(Path::new("/run/dray-local")).unwrap_err();
         assert!(error.to_string().contains("outside of /run"), "{error}");
     }

@@ -4,7 +4,7 @@ use super::Cli;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::context::{self, ClientConfig};
-use crate::object::{self, Kind};
+use crate::object::{self, ObjectKind};
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::{ArgValueCandidates, CompletionCandidate};
 use std::time::Duration;
@@ -26,7 +26,9 @@ fn add_candidates(arg: Arg) -> Arg {
         arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
     let list: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
         "CONTEXT" => Box::new(|| ClientConfig::load().unwrap_or_default().contexts.into_keys().collect()),
-        "TASK|NODE" => Box::new(|| [Kind::Task, Kind::Node].into_iter().flat_map(names).collect()),
+        "TASK|NODE" => {
+            Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
+        }
         name if name.contains("KIND") => Box::new(kinds_or_names),
         name => match name.parse() {
             Ok(kind) => Box::new(move || names(kind)),
@@ -48,12 +50,12 @@ fn kinds_or_names() -> Vec<String> {
     let complete_words = &words[..words.len().saturating_sub(1)];
     match complete_words.iter().find_map(|word| word.parse().ok()) {
         Some(kind) => names(kind),
-        None => Kind::ALL.iter().map(|kind| kind.plural().to_owned()).collect(),
+        None => ObjectKind::ALL.iter().map(|kind| kind.plural().to_owned()).collect(),
     }
 }
 
 /// The names of a kind's objects, or none if the cluster doesn't answer.
-fn names(kind: Kind) -> Vec<String> {
+fn names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
         let client = Client::new(&context::resolve(Connection::from_arg_matches(&typed)?)?)?;

@@ -10,17 +10,20 @@ use super::{dry_suffix, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Refusal};
-use crate::manifest::{self, ComposeArgs, Document, Manifests, Problem, Problems, SecretDocument, Status};
+use crate::manifest::{
+    self, ComposeArgs, ManifestProblem, ManifestProblems, ManifestStatus, Manifests, SecretDocument,
+    WorkloadDocument,
+};
 use crate::object::Object;
-use crate::output::{Format, Out, word};
+use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
 use crate::wait::WaitFlags;
-use crate::wait::{Wanted, until_ready};
+use crate::wait::{WaitGoal, wait_until_ready};
 use dray_compose::Project;
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutSecretRequest};
-use project::Building;
+use project::BuildPolicy;
 use std::process::ExitCode;
 use tonic::Code;
 
@@ -70,7 +73,7 @@ pub(crate) struct Args {
 
 impl Args {
     /// Returns the arguments equivalent to `apply -f PATH`.
-    pub(super) fn of_file(path: &std::path::Path) -> Args {
+    pub(super) fn for_file(path: &std::path::Path) -> Args {
         Args { files: vec![path.display().to_string()], wait: WaitFlags::NO_WAIT, ..Args::default() }
     }
 }
@@ -86,20 +89,20 @@ pub(crate) struct DiffArgs {
 }
 
 impl Args {
-    fn building(&self) -> Building {
+    fn build_policy(&self) -> BuildPolicy {
         match (self.dry_run, self.build) {
-            (true, _) => Building::Nothing,
-            (false, true) => Building::All,
-            (false, false) => Building::Missing,
+            (true, _) => BuildPolicy::Never,
+            (false, true) => BuildPolicy::Always,
+            (false, false) => BuildPolicy::IfMissing,
         }
     }
 }
 
 /// Runs `clusterctl apply`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
-    project::prepare(&client, &mut manifests, args.building(), out).await?;
+    project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
     let Manifests { workloads: documents, secrets, project } = &manifests;
     // Pull first: validation inspects the images.
     if !args.dry_run {
@@ -112,7 +115,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     let mut responses = Vec::new();
     // A single document is validated and applied in one request.
     if args.dry_run || documents.len() + secrets.len() > 1 || !handovers.is_empty() {
-        responses = check(&client, documents, secrets).await?;
+        responses = validate(&client, documents, secrets).await?;
     }
     let mut objects = store(args, &client, &manifests, out).await?;
     if args.dry_run {
@@ -123,14 +126,14 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         project_volumes::perform(&client, &handovers, out).await?;
         responses = apply(args, &client, documents, project.as_ref(), out).await?;
     }
-    if !args.output.is_for_people() {
+    if !args.output.is_human_readable() {
         objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
     if args.wait.is_enabled() && !args.dry_run {
         let workloads = responses.iter().filter_map(|response| response.workload.as_ref());
-        let wanted = workloads.map(Wanted::of).collect();
-        until_ready(&client, wanted, out).await?;
+        let wanted = workloads.map(WaitGoal::for_workload).collect();
+        wait_until_ready(&client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -139,7 +142,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
 pub(crate) async fn diff(
     args: &DiffArgs,
     connection: &Connection,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match compare(args, connection, out).await {
         Ok(false) => Ok(ExitCode::SUCCESS),
@@ -152,14 +155,14 @@ pub(crate) async fn diff(
 }
 
 /// Prints the changes that manifests would make. Returns whether there are any.
-async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> anyhow::Result<bool> {
+async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) -> anyhow::Result<bool> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
-    project::prepare(&client, &mut manifests, Building::Nothing, out).await?;
+    project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
     let Manifests { workloads: mut documents, secrets, .. } = manifests;
     // Clear the etag so that a stale manifest can still be diffed.
-    documents.iter_mut().for_each(|document| document.status = Status::default());
-    let responses = check(&client, &documents, &secrets).await?;
+    documents.iter_mut().for_each(|document| document.status = ManifestStatus::default());
+    let responses = validate(&client, &documents, &secrets).await?;
     let mut differs = false;
     for document in &secrets {
         let response = secret::put(&client, secret::request(document, true)).await?;
@@ -175,9 +178,9 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> any
 }
 
 /// Validates every document on a scheduler. The error lists the problems of all workloads.
-async fn check(
+async fn validate(
     client: &Client,
-    documents: &[Document],
+    documents: &[WorkloadDocument],
     secrets: &[SecretDocument],
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut assumed = Vec::new();
@@ -186,12 +189,12 @@ async fn check(
     }
     let (mut responses, mut found) = (Vec::new(), Vec::new());
     for document in documents {
-        let rehearsal = ApplyWorkloadRequest {
+        let dry_run = ApplyWorkloadRequest {
             validate_only: true,
             assumed_secrets: assumed.clone(),
             ..request(document)
         };
-        match send(client, rehearsal).await {
+        match send(client, dry_run).await {
             Ok(response) => responses.push(response),
             Err(error) => match problems(document, &error) {
                 Some(problems) => found.extend(problems),
@@ -199,11 +202,11 @@ async fn check(
             },
         }
     }
-    if found.is_empty() { Ok(responses) } else { Err(Problems(found).into()) }
+    if found.is_empty() { Ok(responses) } else { Err(ManifestProblems(found).into()) }
 }
 
 /// Pulls the image of every container into the cluster, according to its pull policy.
-async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow::Result<()> {
+async fn pull(client: &Client, documents: &[WorkloadDocument], out: &mut Printer) -> anyhow::Result<()> {
     let mut done = Vec::new();
     for document in documents {
         let template = &document.manifest.spec.0.template;
@@ -213,13 +216,15 @@ async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow:
                 continue;
             }
             let field = format!("{}.image", template.container_path(i));
-            match super::image::ensure(client, image, policy, out).await {
+            match super::image::ensure_image(client, image, policy, out).await {
                 Ok(()) => done.push(wanted),
-                Err(error) if matches!(error.downcast_ref(), Some(CallError::NoAnswer { .. })) => {
+                Err(error) if matches!(error.downcast_ref(), Some(CallError::Unreachable { .. })) => {
                     return Err(error);
                 }
                 Err(error) => {
-                    return Err(Problems(vec![document.problem(&field, &format!("{error:#}"))]).into());
+                    return Err(
+                        ManifestProblems(vec![document.problem(&field, &format!("{error:#}"))]).into()
+                    );
                 }
             }
         }
@@ -232,7 +237,7 @@ async fn store(
     args: &Args,
     client: &Client,
     Manifests { workloads, secrets, project }: &Manifests,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<Vec<Object>> {
     // Defer updating these workloads, so that each gets only one new revision, when it is applied. A dry run
     // applies nothing, so there the secret's response must list the workloads that would be updated.
@@ -246,7 +251,7 @@ async fn store(
             ..secret::request(document, args.dry_run)
         };
         let response = secret::put(client, request).await?;
-        if args.output.is_for_people() {
+        if args.output.is_human_readable() {
             secret::report(&document.id, &response, args.dry_run, out)?;
         }
         stored.extend(response.secret.map(Object::from));
@@ -258,18 +263,18 @@ async fn store(
 async fn apply(
     args: &Args,
     client: &Client,
-    documents: &[Document],
+    documents: &[WorkloadDocument],
     project: Option<&Project>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut responses = Vec::new();
     for document in documents {
         let service = project.and_then(|project| project.workload(&document.manifest.metadata.name));
         if let Some(service) = service {
-            project::wait_for_needs(client, service, &responses, out).await?;
+            project::wait_for_dependencies(client, service, &responses, out).await?;
         }
         let mut response =
-            send(client, request(document)).await.map_err(|error| explained(document, error))?;
+            send(client, request(document)).await.map_err(|error| apply_error(document, error))?;
         report(args, &response, out)?;
         if service.is_some() {
             project::retry_failed(client, &mut response, out).await?;
@@ -279,7 +284,7 @@ async fn apply(
     Ok(responses)
 }
 
-fn request(document: &Document) -> ApplyWorkloadRequest {
+fn request(document: &WorkloadDocument) -> ApplyWorkloadRequest {
     let manifest = &document.manifest;
     ApplyWorkloadRequest {
         name: manifest.metadata.name.clone(),
@@ -297,7 +302,7 @@ async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWor
 
 /// Converts a rejected request into problems with the document's fields. Returns `None` if the error isn't
 /// caused by the document.
-fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
+fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<ManifestProblem>> {
     let CallError::Refused(Refusal(status)) = error else { return None };
     let details = details(status);
     let found: Vec<_> = details.violations.iter().map(|v| document.problem(&v.field, &v.problem)).collect();
@@ -315,20 +320,20 @@ fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
     let field = match details.reason.as_str() {
         "TooLarge" => "spec.template.containers[0].resources",
         reason if reason.contains("Image") => "spec.template.containers[0].image",
-        _ if is_about_the_document(status.code()) => "metadata.name",
+        _ if is_document_error(status.code()) => "metadata.name",
         _ => return None,
     };
     Some(vec![document.problem(field, status.message())])
 }
 
 /// Whether this status code indicates a problem with the document rather than with the cluster.
-fn is_about_the_document(code: Code) -> bool {
+fn is_document_error(code: Code) -> bool {
     matches!(code, Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Aborted)
 }
 
-fn explained(document: &Document, error: CallError) -> anyhow::Error {
+fn apply_error(document: &WorkloadDocument, error: CallError) -> anyhow::Error {
     match problems(document, &error) {
-        // `Problems` would claim that nothing was changed, but earlier documents are already applied.
+        // `ManifestProblems` would claim that nothing was changed, but earlier documents are already applied.
         Some(problems) => {
             anyhow::Error::msg(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
         }
@@ -336,22 +341,23 @@ fn explained(document: &Document, error: CallError) -> anyhow::Error {
     }
 }
 
-fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Out) -> anyhow::Result<()> {
+fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
     let name = response.workload.as_ref().map_or("", |workload| &workload.name);
     if args.diff {
         show_diff(response, out)?;
     }
-    if args.output.is_for_people() {
+    if args.output.is_human_readable() {
         let dry = dry_suffix(args.dry_run);
-        out.line(format_args!("workload/{name} {}{dry}", word::change(response.change())))?;
+        out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
     }
-    for warning in response.warnings.iter().filter(|warning| !project::is_expected(warning, response)) {
+    for warning in response.warnings.iter().filter(|warning| !project::is_expected_warning(warning, response))
+    {
         out.warning(format_args!("workload/{name}: {warning}"));
     }
     Ok(())
 }
 
-fn show_diff(response: &ApplyWorkloadResponse, out: &mut Out) -> anyhow::Result<()> {
+fn show_diff(response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
     let Some(workload) = &response.workload else { return Ok(()) };
     if response.change() == wire::Change::Unchanged {
         return Ok(());

@@ -2,11 +2,11 @@
 
 mod keys;
 
-use super::exec::{size, stopped};
+use super::exec::{terminal_size, termination_signal};
 use crate::client::Client;
-use crate::output::Out;
-use crate::stream::container::{Named, containers, next, open_streams};
-use crate::terminal::Raw;
+use crate::output::Printer;
+use crate::stream::container::{ContainerArgs, containers, next, open_streams};
+use crate::terminal::RawMode;
 use anyhow::Context;
 use dray_proto::v1::attach_request::Message as Input;
 use dray_proto::v1::attach_response::Message as Output;
@@ -46,7 +46,7 @@ open after local stdin is closed. If the container exits, clusterctl exits with 
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    named: Named,
+    container: ContainerArgs,
     /// Do not attach stdin
     #[arg(long)]
     no_stdin: bool,
@@ -63,17 +63,21 @@ struct Session {
 }
 
 /// Runs `clusterctl attach`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let wanted = args.named.reference()?;
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let wanted = args.container.reference()?;
     let session = Session::open(client, &wanted).await?;
     let sends = session.attached.stdin && !args.no_stdin;
     let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();
     let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need an
     // explicit carriage return.
-    let _raw = is_raw.then(Raw::enter).transpose().context("failed to put the terminal into raw mode")?;
+    let _raw = is_raw.then(RawMode::enter).transpose().context("failed to put the terminal into raw mode")?;
     let keys = is_raw.then(|| args.detach_keys.clone());
-    let no_input = if sends || args.no_stdin { "" } else { " Input is disabled: the container does not set `stdin: true`." };
+    let no_input = if sends || args.no_stdin {
+        ""
+    } else {
+        " Input is disabled: the container does not set `stdin: true`."
+    };
     let how = keys.as_ref().map_or("ctrl-c", |keys| &keys.text);
     out.note(format_args!("Attached to {}; detach with {how}.{no_input}\r", wanted.task));
     let ((typing, typed), (detach, detached)) = (mpsc::channel(16), oneshot::channel());
@@ -83,7 +87,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     tokio::select! {
         // Dropping `follow` detaches, which is what the other arms want.
         code = follow(session, (client, &wanted), typed, out) => Ok(ExitCode::from(code?)),
-        signal = stopped(&mut terminated, &mut hung_up) => Ok(ExitCode::from(128 + signal)),
+        signal = termination_signal(&mut terminated, &mut hung_up) => Ok(ExitCode::from(128 + signal)),
         Ok(()) = detached => {
             out.note(format_args!("\r\nDetached; {} is still running.\r", wanted.task));
             Ok(ExitCode::SUCCESS)
@@ -96,7 +100,7 @@ async fn follow(
     mut session: Session,
     (client, wanted): (&Client, &ContainerRef),
     mut typed: mpsc::Receiver<Vec<u8>>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<u8> {
     loop {
         let code = tokio::select! {
@@ -127,10 +131,10 @@ impl Session {
     }
 
     async fn reopen(client: &Client, wanted: &ContainerRef) -> anyhow::Result<Session> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             match Session::open(client, wanted).await {
-                Err(_) if began.elapsed() < REATTACH_TIMEOUT => tokio::time::sleep(REATTACH_INTERVAL).await,
+                Err(_) if started.elapsed() < REATTACH_TIMEOUT => tokio::time::sleep(REATTACH_INTERVAL).await,
                 opened => return opened,
             }
         }
@@ -138,7 +142,7 @@ impl Session {
 }
 
 /// Prints the container's output. Returns its exit code, or `None` if the connection closed before it exited.
-async fn show(output: &mut Streaming<AttachResponse>, out: &mut Out) -> anyhow::Result<Option<u8>> {
+async fn show(output: &mut Streaming<AttachResponse>, out: &mut Printer) -> anyhow::Result<Option<u8>> {
     loop {
         let message = match next(output).await {
             Ok(Some(response)) => response.message,
@@ -161,12 +165,12 @@ async fn send(
     typed: &mut mpsc::Receiver<Vec<u8>>,
 ) -> std::io::Result<()> {
     let mut resized = signal(SignalKind::window_change())?;
-    let mut message = size().map(Input::Resize);
+    let mut message = terminal_size().map(Input::Resize);
     while requests.send(AttachRequest { message }).await.is_ok() {
         message = tokio::select! {
             // Cancel-safe: unreceived input and signals stay queued.
             Some(bytes) = typed.recv() => Some(Input::Stdin(bytes.into())),
-            _ = resized.recv() => size().map(Input::Resize),
+            _ = resized.recv() => terminal_size().map(Input::Resize),
         };
     }
     Ok(())

@@ -2,8 +2,8 @@
 
 use super::request_id;
 use crate::client::Client;
-use crate::output::{Out, describe};
-use crate::stream::container::Listing;
+use crate::output::{Printer, describe};
+use crate::stream::container::ReportFormat;
 use dray_model::balancer as model;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{BalancerMode, ConfigureBalancerRequest, GetBalancerSettingsRequest};
@@ -44,7 +44,7 @@ pub(crate) struct Args {
     quiet_hours: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -60,7 +60,7 @@ enum Mode {
 }
 
 /// Runs `clusterctl balancer`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mode = args.mode.map_or(BalancerMode::Unspecified, |mode| match mode {
         Mode::Auto => BalancerMode::Auto,
         Mode::Suggest => BalancerMode::Suggest,
@@ -85,13 +85,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     let mode = model::BalancerMode::try_from(settings.mode())?.to_string();
     let quiet_hours = Some(settings.quiet_hours).filter(|hours| !hours.is_empty());
     match args.output {
-        Listing::Table => {
+        ReportFormat::Table => {
             let quiet_hours = quiet_hours.unwrap_or_else(|| "none".into());
             let fields =
                 [("Mode", mode), ("Eagerness", settings.eagerness.to_string()), ("Quiet hours", quiet_hours)];
             out.bytes(describe::fields(&fields).as_bytes())?;
         }
-        Listing::Json => {
+        ReportFormat::Json => {
             out.json(&json!({ "mode": mode, "eagerness": settings.eagerness, "quietHours": quiet_hours }))?
         }
     }

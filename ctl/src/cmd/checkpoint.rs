@@ -3,14 +3,14 @@
 mod create;
 mod file;
 
-use super::delete::{self, How};
+use super::delete::{self, DeleteOptions};
 use super::{dry_suffix, get, request_id, style};
 use crate::client::Client;
 use crate::cmd::describe;
-use crate::object::{Kind, Object, Target, bare};
-use crate::output::{Format, Out};
+use crate::object::{Object, ObjectKind, ObjectSelection, bare_name};
+use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
-use crate::wait::{until_restored, within};
+use crate::wait::{wait_until_restored, with_timeout};
 use clap::Subcommand;
 use dray_proto::v1::RestoreCheckpointRequest;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
@@ -83,7 +83,7 @@ enum Command {
     Create(create::Args),
     /// List checkpoints
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
-    List(get::Listing),
+    List(get::ListOptions),
     /// Show details and recent events of checkpoints
     #[command(after_help = DESCRIBE_EXAMPLES)]
     Describe {
@@ -142,27 +142,28 @@ enum Command {
 }
 
 /// Runs a `clusterctl checkpoint` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => return create::run(args, client, out).await,
-        Command::List(listing) => return get::list(Kind::Checkpoint, listing, client, out).await,
+        Command::List(listing) => return get::list(ObjectKind::Checkpoint, listing, client, out).await,
         Command::Describe { names } => {
-            describe::all(client, Kind::Checkpoint, &bare_all(names)?, out).await?
+            describe::describe_objects(client, ObjectKind::Checkpoint, &checkpoint_names(names)?, out).await?
         }
         Command::Restore { name, as_workload, wait, dry_run } => {
             let task = restore(client, name, as_workload, *dry_run, out).await?;
             if wait.is_enabled() && !dry_run {
-                let restored = async |out: &mut Out| until_restored(client, &task, out).await;
-                within(client, "waiting for the task", out, restored).await?;
+                let restored = async |out: &mut Printer| wait_until_restored(client, &task, out).await;
+                with_timeout(client, "waiting for the task", out, restored).await?;
             }
         }
         Command::Delete { names, dry_run } => {
-            let checkpoints = Target { kind: Kind::Checkpoint, names: bare_all(names)? };
-            let how = How { dry_run: *dry_run, ..How::default() };
-            return Ok(delete::all(client, &checkpoints, how, out).await?.1);
+            let checkpoints =
+                ObjectSelection { kind: ObjectKind::Checkpoint, names: checkpoint_names(names)? };
+            let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
+            return Ok(delete::delete_objects(client, &checkpoints, how, out).await?.1);
         }
         Command::Export { name, output } => {
-            let name = bare(Kind::Checkpoint, name)?;
+            let name = bare_name(ObjectKind::Checkpoint, name)?;
             file::export(client, &name, output.as_deref(), out).await?;
         }
         Command::Import { file, name, output } => {
@@ -172,8 +173,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-fn bare_all(names: &[String]) -> anyhow::Result<Vec<String>> {
-    Ok(names.iter().map(|name| bare(Kind::Checkpoint, name)).collect::<Result<_, _>>()?)
+fn checkpoint_names(names: &[String]) -> anyhow::Result<Vec<String>> {
+    Ok(names.iter().map(|name| bare_name(ObjectKind::Checkpoint, name)).collect::<Result<_, _>>()?)
 }
 
 async fn restore(
@@ -181,11 +182,11 @@ async fn restore(
     name: &str,
     as_workload: &str,
     validate_only: bool,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<String> {
     let request = RestoreCheckpointRequest {
-        name: bare(Kind::Checkpoint, name)?,
-        as_workload: bare(Kind::Workload, as_workload)?,
+        name: bare_name(ObjectKind::Checkpoint, name)?,
+        as_workload: bare_name(ObjectKind::Workload, as_workload)?,
         request_id: request_id(),
         validate_only,
     };
@@ -198,6 +199,6 @@ async fn restore(
 }
 
 /// Prints a checkpoint in a machine-readable format.
-fn show(checkpoint: dray_proto::v1::Checkpoint, format: Format, out: &mut Out) -> anyhow::Result<()> {
+fn show(checkpoint: dray_proto::v1::Checkpoint, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     out.objects(&[Object::Checkpoint(checkpoint)], style(format), true)
 }

@@ -6,10 +6,10 @@ use super::style;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::CallError;
-use crate::object::{self, Kind};
-use crate::output::{Format, Out};
+use crate::object::{self, ObjectKind};
+use crate::output::{Format, Printer};
 use crate::render;
-use crate::render::status::{has_majority, is_led};
+use crate::render::status::{has_leader, has_quorum};
 use clap::Subcommand;
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::{BootstrapRequest, ResumeRequest, StatusRequest, StatusResponse};
@@ -81,7 +81,7 @@ enum Command {
 }
 
 /// Runs a `clusterctl cluster` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { output } => show(*output, &Client::new(connection)?, out).await,
         Command::Bootstrap { force } => {
@@ -94,7 +94,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     }
 }
 
-async fn bootstrap(request: BootstrapRequest, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn bootstrap(
+    request: BootstrapRequest,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let done = client.call(async |channel| ClusterClient::new(channel).bootstrap(request).await).await?;
     out.line(format!(
         "cluster {} {}",
@@ -114,7 +118,7 @@ async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
     )
 }
 
-async fn resume(client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn resume(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let request = ResumeRequest { request_id: super::request_id() };
     let done = client.call(async |channel| ClusterClient::new(channel).resume(request.clone()).await).await?;
     out.line(format!("cluster resumed as generation {}", done.generation))?;
@@ -127,26 +131,26 @@ pub(super) async fn status(client: &Client) -> Result<StatusResponse, CallError>
 }
 
 /// Returns a client for the most up-to-date scheduler if the cluster has no quorum, and `None` otherwise.
-pub(super) async fn without_majority(client: &Client) -> Option<Client> {
-    best_informed(client).await.filter(|(_, status)| !has_majority(status)).map(|(client, _)| client)
+pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
+    most_up_to_date(client).await.filter(|(_, status)| !has_quorum(status)).map(|(client, _)| client)
 }
 
 /// Queries every scheduler, since some may be partitioned, and picks the best response: by leader, then
 /// quorum, then log index.
-async fn best_informed(client: &Client) -> Option<(Client, StatusResponse)> {
+async fn most_up_to_date(client: &Client) -> Option<(Client, StatusResponse)> {
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let answers = client.call_each(STATUS_TIMEOUT, ask).await;
-    answers.into_iter().max_by_key(|(_, status)| (is_led(status), has_majority(status), status.index))
+    answers.into_iter().max_by_key(|(_, status)| (has_leader(status), has_quorum(status), status.index))
 }
 
-async fn show(format: Format, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let best = best_informed(client).await;
+async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let best = most_up_to_date(client).await;
     let (client, cluster) = match &best {
         Some((client, cluster)) => (client, cluster.clone()),
         None => (client, status(client).await?),
     };
-    let nodes = object::last_known(client, Kind::Node, "").await?;
-    let tasks = object::last_known(client, Kind::Task, "").await?;
+    let nodes = object::last_known(client, ObjectKind::Node, "").await?;
+    let tasks = object::last_known(client, ObjectKind::Task, "").await?;
     render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
-    Ok(if render::status::is_well(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if render::status::is_healthy(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

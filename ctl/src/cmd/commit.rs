@@ -1,12 +1,12 @@
 //! `commit`: creates an image from a container's filesystem changes.
 
-use super::{INTERRUPTED, pause, style};
-use crate::client::{Client, Patience};
-use crate::object::{self, Kind, Object};
-use crate::output::progress::Waiting;
+use super::{EXIT_INTERRUPTED, pause, style};
+use crate::client::{Client, RetryPolicy};
+use crate::object::{self, Object, ObjectKind};
+use crate::output::progress::Spinner;
 use crate::output::text::bytes;
-use crate::output::{Format, Out};
-use crate::stream::container::{Named, containers};
+use crate::output::{Format, Printer};
+use crate::stream::container::{ContainerArgs, containers};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_proto::v1::{CommitRequest, Image, TaskPhase};
@@ -28,7 +28,7 @@ However, a secret that the application has copied to another file does end up in
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    named: Named,
+    container: ContainerArgs,
     /// Name of the new image
     #[arg(value_name = "NAME[:TAG]")]
     name: String,
@@ -44,28 +44,28 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl commit`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let task = args.named.reference()?.task;
-    let found = object::get(client, Kind::Task, &task).await?;
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let task = args.container.reference()?.task;
+    let found = object::get(client, ObjectKind::Task, &task).await?;
     let runs =
-        matches!(found, Object::Task(task) if task.phase() == TaskPhase::Running && !task.pause_wanted);
+        matches!(found, Object::Task(task) if task.phase() == TaskPhase::Running && !task.pause_requested);
     let pauses = runs && !args.no_pause;
     let made = unless_interrupted(async {
         if pauses {
-            pause::set(client, &task, true, out).await?;
+            pause::set_paused(client, &task, true, out).await?;
         }
         commit(args, client, out).await
     })
     .await;
     // Unpause even after an error or Ctrl-C.
     let unpaused = if pauses {
-        unless_interrupted(pause::set(client, &task, false, out)).await.map(drop)
+        unless_interrupted(pause::set_paused(client, &task, false, out)).await.map(drop)
     } else {
         Ok(())
     };
     unpaused.with_context(|| format!("{task} may still be paused; try `clusterctl unpause {task}`"))?;
-    let Some(image) = made? else { return Ok(ExitCode::from(INTERRUPTED)) };
-    if args.output.is_for_people() {
+    let Some(image) = made? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
+    if args.output.is_human_readable() {
         out.line(format_args!(
             "image/{} committed: {}, {}",
             image.reference,
@@ -78,12 +78,12 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-async fn commit(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<Image> {
-    let container = args.named.reference()?;
-    let mut waiting = Waiting::new(out);
-    waiting.say(out, format!("task/{}: archiving changed files", container.task));
+async fn commit(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<Image> {
+    let container = args.container.reference()?;
+    let mut waiting = Spinner::new(out);
+    waiting.set_message(out, format!("task/{}: archiving changed files", container.task));
     let message = args.message.clone().unwrap_or_default();
     let request = CommitRequest { container: Some(container), reference: args.name.clone(), message };
     let call = async |channel| containers(channel).commit(request.clone()).await;
-    Ok(client.call_with(Patience::Short, None, call).await?)
+    Ok(client.call_with(RetryPolicy::FailFast, None, call).await?)
 }

@@ -1,6 +1,6 @@
 //! `completion`: prints a shell's completion script, or writes the man pages.
 
-use crate::output::Out;
+use crate::output::Printer;
 use anyhow::Context;
 use clap_complete::env::Shells;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     man: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Args, command: clap::Command, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: &Args, command: clap::Command, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &args.man {
         let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
         written.with_context(|| format!("failed to write man pages to {}", dir.display()))?;

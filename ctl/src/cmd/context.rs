@@ -2,8 +2,8 @@
 
 use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext, DEFAULT};
-use crate::error::Usage;
-use crate::output::{Format, Out, table};
+use crate::error::UsageError;
+use crate::output::{Format, Printer, table};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use std::process::ExitCode;
@@ -55,7 +55,7 @@ enum Command {
     },
 }
 
-pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Out) -> Result<ExitCode> {
+pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<ExitCode> {
     let mut config = ClientConfig::load()?;
     let done = match &args.command {
         Command::List { output } => return list(&config, *output, out).map(|()| ExitCode::SUCCESS),
@@ -92,11 +92,13 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
         ([], None, Some(socket)) if !has_files => {
             Ok(ClusterContext { socket: absolute(socket)?, ..Default::default() })
         }
-        _ => Err(Usage("a context needs either --server and --cert-dir, or only --socket".into()).into()),
+        _ => {
+            Err(UsageError("a context needs either --server and --cert-dir, or only --socket".into()).into())
+        }
     }
 }
 
-fn list(config: &ClientConfig, format: Format, out: &mut Out) -> Result<()> {
+fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> {
     let saved = config.contexts.iter().map(|(name, context)| {
         let socket = context.socket.as_ref().map(|path| path.display().to_string());
         (name.as_str(), socket.unwrap_or_else(|| context.servers.join(",")))

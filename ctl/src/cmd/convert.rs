@@ -1,7 +1,7 @@
 //! `convert`: prints the manifests that `apply` would generate from Compose files. Needs no cluster.
 
 use crate::manifest::{self, ComposeArgs};
-use crate::output::Out;
+use crate::output::Printer;
 use anyhow::Context;
 use dray_compose::Project;
 use std::process::ExitCode;
@@ -34,7 +34,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl convert`.
-pub(crate) fn run(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let project = manifest::load(&args.files, &args.compose)?.project;
     let project = project
         .with_context(|| format!("no Compose file found in {}, only manifests", args.files.join(", ")))?;
@@ -48,23 +48,25 @@ pub(crate) fn run(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
             out.yaml(manifest)?;
         }
     }
-    warn_of_losses(args, &project, out);
+    warn_about_omissions(args, &project, out);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Warns about the parts of the Compose project that the printed manifests omit.
-fn warn_of_losses(args: &Args, project: &Project, out: &mut Out) {
-    project.notes.iter().for_each(|note| out.warning(note));
+fn warn_about_omissions(args: &Args, project: &Project, out: &mut Printer) {
+    project.warnings.iter().for_each(|note| out.warning(note));
     for secret in project.secrets.iter().filter(|_| !args.show_secrets) {
         out.warning(format_args!("secret/{} omitted; use --show-secrets to print it", secret.name()));
     }
     for build in &project.builds {
         out.warning(format_args!(
             "{}: manifests do not support `build`; build {} with `clusterctl image build`",
-            build.place, build.image
+            build.location, build.image
         ));
     }
-    if project.workloads.iter().any(|workload| !workload.needs.is_empty()) {
-        out.warning("manifests do not support `depends_on` between workloads; all workloads will start at once");
+    if project.workloads.iter().any(|workload| !workload.depends_on.is_empty()) {
+        out.warning(
+            "manifests do not support `depends_on` between workloads; all workloads will start at once",
+        );
     }
 }

@@ -2,9 +2,9 @@
 
 use super::{dry_suffix, request_id};
 use crate::client::Client;
-use crate::error::Usage;
-use crate::object::{Kind, bare};
-use crate::output::Out;
+use crate::error::UsageError;
+use crate::object::{ObjectKind, bare_name};
+use crate::output::Printer;
 use dray_proto::v1::NodeRequest;
 use dray_proto::v1::nodes_client::NodesClient;
 use std::process::ExitCode;
@@ -46,16 +46,16 @@ pub(crate) struct UncordonArgs {
 }
 
 /// Builds a cordon, uncordon or drain request for one node.
-pub(super) fn node_request(node: &str, validate_only: bool) -> Result<NodeRequest, Usage> {
-    Ok(NodeRequest { name: bare(Kind::Node, node)?, request_id: request_id(), validate_only })
+pub(super) fn node_request(node: &str, validate_only: bool) -> Result<NodeRequest, UsageError> {
+    Ok(NodeRequest { name: bare_name(ObjectKind::Node, node)?, request_id: request_id(), validate_only })
 }
 
 /// Runs `clusterctl cordon`.
-pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
         let request = node_request(node, args.dry_run)?;
         client.call(async |channel| NodesClient::new(channel).cordon(request.clone()).await).await?;
-        done(out, &request, "cordoned")?;
+        print_result(out, &request, "cordoned")?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -64,17 +64,17 @@ pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Out) -> anyho
 pub(crate) async fn uncordon(
     args: &UncordonArgs,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
         let request = node_request(node, args.dry_run)?;
         client.call(async |channel| NodesClient::new(channel).uncordon(request.clone()).await).await?;
-        done(out, &request, "uncordoned")?;
+        print_result(out, &request, "uncordoned")?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn done(out: &mut Out, request: &NodeRequest, what: &str) -> std::io::Result<()> {
+fn print_result(out: &mut Printer, request: &NodeRequest, what: &str) -> std::io::Result<()> {
     let dry = dry_suffix(request.validate_only);
     out.line(format_args!("node/{} {what}{dry}", request.name))
 }

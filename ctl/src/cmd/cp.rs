@@ -1,19 +1,19 @@
 //! `cp`: copies files between the local filesystem and a container. Archives from a container are untrusted:
 //! `container_archive` unpacks them only at the destination that the user specified.
 
-use super::INTERRUPTED;
+use super::EXIT_INTERRUPTED;
 use crate::client::Client;
-use crate::error::Usage;
-use crate::output::Out;
+use crate::error::UsageError;
+use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::output::progress::Receiving;
+use crate::output::progress::DownloadProgress;
 use crate::stream::container::{containers, next, open_streams, reference};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
 use bytes::Bytes;
 use container_archive::{Destination, pack, top_name, unpack};
 use dray_proto::v1::copy_in_request::Message;
-use dray_proto::v1::copy_response::Message as Said;
+use dray_proto::v1::copy_response::Message as ResponseMessage;
 use dray_proto::v1::{ContainerRef, CopyInRequest, CopyInStart, CopyOutRequest, CopyResponse};
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
 use std::path::PathBuf;
@@ -64,19 +64,20 @@ pub(crate) struct Args {
 }
 
 /// A path in a container.
-type Remote = (ContainerRef, String);
+type ContainerPath = (ContainerRef, String);
 
 /// Runs `clusterctl cp`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let warnings = match (args.remote(&args.source)?, args.remote(&args.destination)?) {
         (Some(from), None) => download(args.clone(), from, client, out).await,
         (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
-        _ => return Err(Usage("exactly one of source and destination must be TASK:PATH".into()).into()),
+        _ => return Err(UsageError("exactly one of source and destination must be TASK:PATH".into()).into()),
     };
-    let Some(warnings) = warnings.with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
+    let Some(warnings) =
+        warnings.with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
     else {
         out.note("Interrupted. Files that were fully copied remain at the destination.");
-        return Ok(ExitCode::from(INTERRUPTED));
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     warnings.iter().for_each(|warning| out.warning(printable(warning, "")));
     Ok(ExitCode::SUCCESS)
@@ -84,10 +85,12 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 
 impl Args {
     /// Parses `TASK:PATH`. Returns `None` for a local path.
-    fn remote(&self, text: &str) -> Result<Option<Remote>, Usage> {
+    fn remote(&self, text: &str) -> Result<Option<ContainerPath>, UsageError> {
         match text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/')) {
             None => Ok(None),
-            Some((task, "")) => Err(Usage(format!("missing path after the colon (for example, {task}:/tmp)"))),
+            Some((task, "")) => {
+                Err(UsageError(format!("missing path after the colon (for example, {task}:/tmp)")))
+            }
             Some((task, path)) => Ok(Some((reference(task, self.container.as_deref())?, path.to_owned()))),
         }
     }
@@ -118,20 +121,23 @@ impl Args {
 /// Copies out of a container. Returns warnings, or `None` after Ctrl-C.
 async fn download(
     args: Args,
-    (container, path): Remote,
+    (container, path): ContainerPath,
     client: &Client,
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<Option<Vec<String>>> {
     if args.destination == "-" && io::stdout().is_terminal() {
-        return Err(Usage("refusing to write a tar archive to a terminal; redirect the output or specify a path".into()).into());
+        return Err(UsageError(
+            "refusing to write a tar archive to a terminal; redirect the output or specify a path".into(),
+        )
+        .into());
     }
     let request = CopyOutRequest { container: Some(container), path, follow_link: args.follow_link };
-    let mut answers =
+    let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
     let (chunks, queue) = mpsc::channel::<Bytes>(8);
     let archive = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
-    let received = unless_interrupted(receive(&mut answers, chunks, Receiving::new(out))).await;
+    let received = unless_interrupted(receive(&mut responses, chunks, DownloadProgress::new(out))).await;
     // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let stored = storing.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
@@ -145,18 +151,18 @@ async fn download(
 
 /// Forwards archive chunks until the archive is complete or its reader fails. Returns the node's warnings.
 async fn receive(
-    answers: &mut Streaming<CopyResponse>,
+    responses: &mut Streaming<CopyResponse>,
     chunks: mpsc::Sender<Bytes>,
-    progress: Receiving,
+    progress: DownloadProgress,
 ) -> anyhow::Result<Vec<String>> {
     let mut total = 0;
     loop {
-        let chunk = match hear(answers).await? {
-            Said::Chunk(chunk) => chunk,
-            Said::Done(done) => return Ok(done.warnings),
+        let chunk = match next_response(responses).await? {
+            ResponseMessage::Chunk(chunk) => chunk,
+            ResponseMessage::Done(done) => return Ok(done.warnings),
         };
         total += chunk.len() as u64;
-        progress.say(total);
+        progress.set_received(total);
         if chunks.send(chunk).await.is_err() {
             return Ok(Vec::new());
         }
@@ -166,16 +172,16 @@ async fn receive(
 /// Copies into a container. Returns the node's warnings.
 async fn upload(
     args: Args,
-    (container, path): Remote,
+    (container, path): ContainerPath,
     client: &Client,
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<Vec<String>> {
     let name = if args.source == "-" { "" } else { top_name(&args.source) };
     let start = CopyInStart { container: Some(container), path, name: name.to_owned(), owners: args.archive };
     let call = async |channel, requests| containers(channel).copy_in(requests).await;
-    let (requests, mut answers) =
+    let (requests, mut responses) =
         open_streams(client, CopyInRequest { message: Some(Message::Start(start)) }, call).await?;
-    let chunks = Chunks { requests: requests.clone(), progress: Receiving::new(out), total: 0 };
+    let chunks = ChunkWriter { requests: requests.clone(), progress: DownloadProgress::new(out), total: 0 };
     let sending = async {
         match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks))).await? {
             // If the node closed the stream, its response has the reason.
@@ -186,30 +192,30 @@ async fn upload(
             }
         }
     };
-    match tokio::try_join!(sending, hear(&mut answers))? {
-        ((), Said::Done(done)) => Ok(done.warnings),
-        ((), Said::Chunk(_)) => anyhow::bail!("unexpected archive data in the node's response"),
+    match tokio::try_join!(sending, next_response(&mut responses))? {
+        ((), ResponseMessage::Done(done)) => Ok(done.warnings),
+        ((), ResponseMessage::Chunk(_)) => anyhow::bail!("unexpected archive data in the node's response"),
     }
 }
 
-async fn hear(answers: &mut Streaming<CopyResponse>) -> anyhow::Result<Said> {
-    next(answers).await?.and_then(|answer| answer.message).context("connection lost; retry the copy")
+async fn next_response(responses: &mut Streaming<CopyResponse>) -> anyhow::Result<ResponseMessage> {
+    next(responses).await?.and_then(|answer| answer.message).context("connection lost; retry the copy")
 }
 
 /// A [`Write`] adapter that uploads its input to the container in chunks.
-struct Chunks {
+struct ChunkWriter {
     requests: mpsc::Sender<CopyInRequest>,
-    progress: Receiving,
+    progress: DownloadProgress,
     total: u64,
 }
 
-impl Write for Chunks {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let request = CopyInRequest { message: Some(Message::Chunk(part.to_vec().into())) };
         self.requests.blocking_send(request).map_err(|_| io::ErrorKind::ConnectionAborted)?;
         self.total += part.len() as u64;
-        self.progress.say(self.total);
+        self.progress.set_received(self.total);
         Ok(part.len())
     }
 

@@ -9,20 +9,20 @@
 //! archive.
 
 mod archive;
-mod choose;
 mod collect;
 mod logs;
 mod redact;
 mod report;
+mod select;
 mod tail;
 
 use crate::connection::Connection;
-use crate::output::Out;
+use crate::output::Printer;
 use crate::output::text::{bytes, rfc3339};
 use anyhow::{Context, Result, bail, ensure};
-use archive::Archive;
+use archive::BundleArchive;
 use clap::Subcommand;
-use collect::{Collected, Collector};
+use collect::{BundleCollector, CollectedBundle};
 use dray_linux::clock::unix_ms;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit codes after Ctrl-C and SIGTERM, by shell convention (128 + signal).
-const INTERRUPTED: u8 = 130;
-const TERMINATED: u8 = 143;
+const EXIT_INTERRUPTED: u8 = 130;
+const EXIT_TERMINATED: u8 = 143;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -85,31 +85,31 @@ struct BundleArgs {
 }
 
 /// Runs a `clusterctl debug` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<ExitCode> {
     let Command::Bundle(args) = &args.command;
     let mut terminated = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     // Dropping `bundle` removes the unfinished archive, which has a temporary name until it is complete.
     let code = tokio::select! {
         // Poll the signals first, so that their handlers are installed before the file is created.
         biased;
-        interrupted = tokio::signal::ctrl_c() => { interrupted.context("failed to listen for Ctrl-C")?; INTERRUPTED }
-        _ = terminated.recv() => TERMINATED,
+        interrupted = tokio::signal::ctrl_c() => { interrupted.context("failed to listen for Ctrl-C")?; EXIT_INTERRUPTED }
+        _ = terminated.recv() => EXIT_TERMINATED,
         done = bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
     };
     out.note("interrupted; no file was written");
     Ok(ExitCode::from(code))
 }
 
-async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Out) -> Result<()> {
+async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -> Result<()> {
     let now = unix_ms();
     let to = args.output.clone().unwrap_or_else(|| default_name(now).into());
-    let archive = Archive::create(&to, &top(&to)?, now / 1000)?;
-    let collected = Collector::new(archive, out).collect(connection, !args.no_logs).await?;
+    let archive = BundleArchive::create(&to, &root_dir_name(&to)?, now / 1000)?;
+    let collected = BundleCollector::new(archive, out).collect(connection, !args.no_logs).await?;
     for missing in &collected.missing {
         out.warning(missing);
     }
-    ensure!(collected.found > 0, "failed to collect any data; {} was not written", to.display());
-    let Collected { archive, parts, logs, .. } = collected;
+    ensure!(collected.files_collected > 0, "failed to collect any data; {} was not written", to.display());
+    let CollectedBundle { archive, parts, logs, .. } = collected;
     let size = archive.finish()?;
     out.line(format_args!("wrote {} ({}): {parts}", to.display(), bytes(size)))?;
     if logs {
@@ -127,8 +127,10 @@ fn default_name(now_ms: u64) -> String {
 }
 
 /// Returns the archive's top-level directory: the file name without `.tar.gz`.
-fn top(to: &Path) -> Result<String> {
-    let Some(name) = to.file_name().and_then(OsStr::to_str) else { bail!("invalid output file name: {}", to.display()) };
+fn root_dir_name(to: &Path) -> Result<String> {
+    let Some(name) = to.file_name().and_then(OsStr::to_str) else {
+        bail!("invalid output file name: {}", to.display())
+    };
     let bare = [".tar.gz", ".tgz"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
     Ok(if bare.is_empty() { "dray-debug".to_owned() } else { bare.to_owned() })
 }
@@ -138,13 +140,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names() {
+    fn derives_archive_and_root_dir_names() {
         assert_eq!(default_name(1_700_000_000_123), "dray-debug-20231114T221320Z.tar.gz");
         for (to, expected) in
             [("/tmp/case-17.tar.gz", "case-17"), ("a.tgz", "a"), ("a", "a"), (".tgz", "dray-debug")]
         {
-            assert_eq!(top(Path::new(to)).unwrap(), expected);
+            assert_eq!(root_dir_name(Path::new(to)).unwrap(), expected);
         }
-        assert!(top(Path::new("/")).is_err());
+        assert!(root_dir_name(Path::new("/")).is_err());
     }
 }

@@ -4,13 +4,13 @@ use super::apply::project;
 use super::{dry_suffix, request_id};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::{CallError, Usage};
+use crate::error::{CallError, UsageError};
 use crate::manifest::{self, ComposeArgs, Manifests};
-use crate::object::{self, Deletion, Kind, Object, Target};
-use crate::output::Out;
-use crate::output::progress::Waiting;
+use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
 use crate::wait::WaitFlags;
-use crate::wait::within;
+use crate::wait::with_timeout;
 use dray_model::secret::SecretId;
 use dray_proto::v1::{Task, TaskPhase};
 use std::process::ExitCode;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tonic::Code;
 
 /// Interval between checks whether a deleted object still exists.
-const PAUSE: Duration = Duration::from_millis(200);
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -80,7 +80,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl delete`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let manifests =
         (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
     let (target, secrets) = targets(args, manifests.as_ref())?;
@@ -90,14 +90,14 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         project::check_owner(&client, manifests, out).await?;
     }
     let project = manifests.and_then(|manifests| manifests.project);
-    let how = How {
+    let options = DeleteOptions {
         dry_run: args.dry_run,
         force: args.force,
         volumes: args.volumes,
         // A Compose project may have been only partially applied.
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
-    let (deleted, mut code) = all(&client, &target, how, out).await?;
+    let (deleted, mut code) = delete_objects(&client, &target, options, out).await?;
     for SecretId { kind, name } in secrets {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
         if args.dry_run {
@@ -107,38 +107,49 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
             ))?;
             continue;
         }
-        let (_, ended) =
-            all(&client, &Target { kind: Kind::of_secret(kind), names: vec![name] }, how, out).await?;
+        let (_, ended) = delete_objects(
+            &client,
+            &ObjectSelection { kind: ObjectKind::of_secret(kind), names: vec![name] },
+            options,
+            out,
+        )
+        .await?;
         if ended != ExitCode::SUCCESS {
             code = ended;
         }
     }
-    if lingers(deleted.kind) && !args.dry_run {
+    if is_deleted_asynchronously(deleted.kind) && !args.dry_run {
         if args.wait.is_enabled() {
-            within(&client, "waiting for the deletion", out, async |out| until_gone(&client, &deleted, out).await).await?;
+            with_timeout(&client, "waiting for the deletion", out, async |out| {
+                wait_until_deleted(&client, &deleted, out).await
+            })
+            .await?;
         }
         let done = if !args.wait.is_enabled() { "is being deleted" } else { "deleted" };
         for name in &deleted.names {
-            out.line(format_args!("{}/{name} {done}", deleted.kind.word()))?;
+            out.line(format_args!("{}/{name} {done}", deleted.kind.singular()))?;
         }
     }
     Ok(code)
 }
 
 /// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the request.
-fn lingers(kind: Kind) -> bool {
-    matches!(kind, Kind::Workload | Kind::Node)
+fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
+    matches!(kind, ObjectKind::Workload | ObjectKind::Node)
 }
 
 /// Rejects `delete cp web` if a workload named `cp` exists: the command could mean two workloads or one
 /// checkpoint.
-async fn check_unambiguous(client: &Client, words: &[String]) -> anyhow::Result<()> {
-    let [first, second, ..] = words else { return Ok(()) };
-    let Ok(kind) = first.parse::<Kind>() else { return Ok(()) };
-    match object::get(client, Kind::Workload, &first.to_ascii_lowercase()).await {
+async fn check_unambiguous(client: &Client, args: &[String]) -> anyhow::Result<()> {
+    let [first, second, ..] = args else { return Ok(()) };
+    let Ok(kind) = first.parse::<ObjectKind>() else { return Ok(()) };
+    match object::get(client, ObjectKind::Workload, &first.to_ascii_lowercase()).await {
         Ok(_) => {
-            let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.word());
-            Err(Usage(format!("{first:?} is ambiguous: it is both a workload and an object kind; use {choices}")).into())
+            let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
+            Err(UsageError(format!(
+                "{first:?} is ambiguous: it is both a workload and an object kind; use {choices}"
+            ))
+            .into())
         }
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
@@ -147,7 +158,7 @@ async fn check_unambiguous(client: &Client, words: &[String]) -> anyhow::Result<
 
 /// Options for deleting objects.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct How {
+pub(super) struct DeleteOptions {
     /// Validate the request without deleting anything.
     pub(super) dry_run: bool,
     /// Delete a node even if it isn't lost or tasks are waiting for it.
@@ -159,46 +170,56 @@ pub(super) struct How {
 }
 
 /// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and continues
-/// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`lingers`]).
-pub(super) async fn all(
+/// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`is_deleted_asynchronously`]).
+pub(super) async fn delete_objects(
     client: &Client,
-    target: &Target,
-    how: How,
-    out: &mut Out,
-) -> anyhow::Result<(Target, ExitCode)> {
+    target: &ObjectSelection,
+    options: DeleteOptions,
+    out: &mut Printer,
+) -> anyhow::Result<(ObjectSelection, ExitCode)> {
     let kind = target.kind;
     let Some(delete) = kind.facts().delete else {
-        let can = Kind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
+        let can = ObjectKind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
-        return Err(Usage(format!("cannot delete objects of kind {}; supported kinds: {can}", kind.word())).into());
+        return Err(UsageError(format!(
+            "cannot delete objects of kind {}; supported kinds: {can}",
+            kind.singular()
+        ))
+        .into());
     };
     let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for name in target.names.iter().cloned() {
-        let (request_id, validate_only) = (request_id(), how.dry_run);
-        let request = Deletion { name, force: how.force, volumes: how.volumes, request_id, validate_only };
+        let (request_id, validate_only) = (request_id(), options.dry_run);
+        let request =
+            Deletion { name, force: options.force, volumes: options.volumes, request_id, validate_only };
         match client.call(|channel| delete(channel, request.clone())).await {
-            Ok(name) if lingers(kind) && !how.dry_run => deleted.push(name),
+            Ok(name) if is_deleted_asynchronously(kind) && !options.dry_run => deleted.push(name),
             Ok(name) => {
-                out.line(format_args!("{}/{name} deleted{}", kind.word(), dry_suffix(how.dry_run)))?;
+                out.line(format_args!("{}/{name} deleted{}", kind.singular(), dry_suffix(options.dry_run)))?;
                 deleted.push(name);
             }
-            Err(error) if how.ignore_not_found && error.code() == Some(Code::NotFound) => {}
+            Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
             Err(error @ CallError::Refused(_)) => code = out.failure(&error.into()),
             // No scheduler responded, so the remaining requests would time out too.
-            Err(error @ CallError::NoAnswer { .. }) => return Err(error.into()),
+            Err(error @ CallError::Unreachable { .. }) => return Err(error.into()),
         }
     }
-    Ok((Target { kind, names: deleted }, code))
+    Ok((ObjectSelection { kind, names: deleted }, code))
 }
 
 /// Deletes objects without printing anything, stopping at the first error.
-pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Result<(), CallError> {
+pub(super) async fn delete_quietly(
+    client: &Client,
+    target: &ObjectSelection,
+    options: DeleteOptions,
+) -> Result<(), CallError> {
     let Some(delete) = target.kind.facts().delete else { return Ok(()) };
     for name in target.names.iter().cloned() {
-        let (force, volumes) = (how.force, how.volumes);
-        let request = Deletion { name, force, volumes, request_id: request_id(), validate_only: how.dry_run };
+        let (force, volumes) = (options.force, options.volumes);
+        let request =
+            Deletion { name, force, volumes, request_id: request_id(), validate_only: options.dry_run };
         match client.call(|channel| delete(channel, request.clone())).await {
-            Err(error) if !(how.ignore_not_found && error.code() == Some(Code::NotFound)) => {
+            Err(error) if !(options.ignore_not_found && error.code() == Some(Code::NotFound)) => {
                 return Err(error);
             }
             Ok(_) | Err(_) => {}
@@ -208,29 +229,29 @@ pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Resul
 }
 
 /// Returns the objects to delete first, and the manifests' secrets and configs to delete afterwards.
-fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Target, Vec<SecretId>)> {
+fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(ObjectSelection, Vec<SecretId>)> {
     if let Some(documents) = manifests {
         let names =
             documents.workloads.iter().map(|document| document.manifest.metadata.name.clone()).collect();
         let secrets = documents.secrets.iter().map(|secret| secret.id.clone()).collect();
-        return Ok((Target { kind: Kind::Workload, names }, secrets));
+        return Ok((ObjectSelection { kind: ObjectKind::Workload, names }, secrets));
     }
     if args.compose != ComposeArgs::default() {
-        return Err(Usage("--project-name, --profile and --env-file require -f".into()).into());
+        return Err(UsageError("--project-name, --profile and --env-file require -f".into()).into());
     }
-    let target = Target::parse_of(Kind::Workload, &args.target)?;
-    if args.force && target.kind != Kind::Node {
-        return Err(Usage("--force applies only to nodes".into()).into());
+    let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target)?;
+    if args.force && target.kind != ObjectKind::Node {
+        return Err(UsageError("--force applies only to nodes".into()).into());
     }
-    if args.volumes && target.kind != Kind::Workload {
-        return Err(Usage("--volumes applies only to workloads".into()).into());
+    if args.volumes && target.kind != ObjectKind::Workload {
+        return Err(UsageError("--volumes applies only to workloads".into()).into());
     }
     Ok((target, Vec::new()))
 }
 
 /// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost node.
-async fn held_up(client: &Client, kind: Kind, name: &str) -> anyhow::Result<String> {
-    if kind == Kind::Node {
+async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<String> {
+    if kind == ObjectKind::Node {
         return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
     }
     let tasks = object::tasks_of(client, name).await?;
@@ -243,8 +264,12 @@ async fn held_up(client: &Client, kind: Kind, name: &str) -> anyhow::Result<Stri
     Ok(lost.map(why).unwrap_or_default())
 }
 
-pub(super) async fn until_gone(client: &Client, target: &Target, out: &mut Out) -> anyhow::Result<()> {
-    let mut waiting = Waiting::new(out);
+pub(super) async fn wait_until_deleted(
+    client: &Client,
+    target: &ObjectSelection,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let mut waiting = Spinner::new(out);
     for name in &target.names {
         loop {
             match object::get(client, target.kind, name).await {
@@ -253,16 +278,16 @@ pub(super) async fn until_gone(client: &Client, target: &Target, out: &mut Out) 
                     anyhow::bail!("node/{name} has rejoined the cluster")
                 }
                 Ok(_) => {
-                    let why = held_up(client, target.kind, name).await?;
-                    waiting.say(
+                    let why = delay_reason(client, target.kind, name).await?;
+                    waiting.set_message(
                         out,
-                        format!("{}/{name}: waiting for termination{why}", target.kind.word()),
+                        format!("{}/{name}: waiting for termination{why}", target.kind.singular()),
                     );
                 }
                 Err(error) if error.code() == Some(Code::NotFound) => break,
                 Err(error) => return Err(error.into()),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
     }
     Ok(())

@@ -1,9 +1,9 @@
 //! `describe`: shows the details of an object and its related objects.
 
-use super::top::usage::{measured, task_table};
+use super::top::usage::{fetch_task_usage, task_table};
 use crate::client::Client;
-use crate::object::{self, Kind, Object, Target};
-use crate::output::{Out, describe};
+use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::output::{Printer, describe};
 use crate::{connections, render};
 use dray_linux::clock::unix_ms;
 use std::process::ExitCode;
@@ -34,30 +34,32 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl describe`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let target = Target::parse_named(&args.target)?;
-    all(client, target.kind, &target.names, out).await?;
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let target = ObjectSelection::parse_named(&args.target)?;
+    describe_objects(client, target.kind, &target.names, out).await?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Describes objects of one kind.
-pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn describe_objects(
+    client: &Client,
+    kind: ObjectKind,
+    names: &[String],
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     for (i, name) in names.iter().enumerate() {
         let object = object::get(client, kind, name).await?;
-        let parts = parts(client, &object).await?;
+        let parts = related_objects(client, &object).await?;
         if i > 0 {
             out.line("")?;
         }
         out.bytes(render::describe(&object, &parts, unix_ms())?.as_bytes())?;
         out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
-        if kind == Kind::Node
-            && let Ok(passing) = connections::through(client, name).await
+        if kind == ObjectKind::Node
+            && let Ok(passing) = connections::routed_through(client, name).await
         {
             let passing = connections::summary(&passing);
-            out.line(format_args!(
-                "External connections: {}",
-                passing.unwrap_or_else(|| "none".into())
-            ))?;
+            out.line(format_args!("External connections: {}", passing.unwrap_or_else(|| "none".into())))?;
         }
     }
     Ok(())
@@ -67,7 +69,7 @@ pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut
 /// error.
 async fn usage(client: &Client, object: &Object) -> Option<String> {
     /// Maximum number of tasks shown, busiest first.
-    const ROWS_MAX: usize = 20;
+    const MAX_USAGE_ROWS: usize = 20;
     let (kind, name) = (object.kind(), object.name());
     let (workload, node) = match object {
         Object::Task(task) => (task.workload.as_str(), task.node.as_str()),
@@ -75,27 +77,27 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
         Object::Node(_) => ("", name.as_str()),
         _ => return None,
     };
-    let mut tasks = measured(client, workload, node).await.ok()?;
-    tasks.retain(|task| kind != Kind::Task || task.task == name);
-    tasks.truncate(ROWS_MAX);
+    let mut tasks = fetch_task_usage(client, workload, node).await.ok()?;
+    tasks.retain(|task| kind != ObjectKind::Task || task.task == name);
+    tasks.truncate(MAX_USAGE_ROWS);
     (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks)))
 }
 
 /// Fetches the objects related to `whole`, such as a workload's tasks and events.
-async fn parts(client: &Client, whole: &Object) -> anyhow::Result<Vec<(Kind, Vec<Object>)>> {
+async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<(ObjectKind, Vec<Object>)>> {
     let mut parts = Vec::new();
-    for &kind in whole.kind().facts().parts {
+    for &kind in whole.kind().facts().related {
         let all = object::list(client, kind, "").await?;
-        parts.push((kind, latest_parts(whole, kind, &all)));
+        parts.push((kind, latest_related(whole, kind, &all)));
     }
     Ok(parts)
 }
 
 /// Selects the most recent objects of `kind` that are related to `whole`, preserving their order.
-pub(super) fn latest_parts(whole: &Object, kind: Kind, all: &[Object]) -> Vec<Object> {
+pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
     let (whole_kind, name) = (whole.kind(), whole.name());
     let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));
-    let mut latest: Vec<Object> = parts.take(kind.facts().latest).cloned().collect();
+    let mut latest: Vec<Object> = parts.take(kind.facts().max_listed).cloned().collect();
     latest.reverse();
     latest
 }

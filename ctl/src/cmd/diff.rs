@@ -1,11 +1,11 @@
 //! `diff`: lists the changes to a task's filesystem. `diff -f` is delegated to the `apply` module.
 
 use super::apply;
-use crate::client::{Client, Patience};
+use crate::client::{Client, RetryPolicy};
 use crate::connection::Connection;
-use crate::output::Out;
+use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::stream::container::{Listing, containers, next, reference};
+use crate::stream::container::{ReportFormat, containers, next, reference};
 use dray_proto::v1::ContainerRef;
 use dray_proto::v1::file_change::Kind;
 use serde_json::json;
@@ -37,23 +37,23 @@ pub(crate) struct Args {
     container: Option<String>,
     /// Output format for filesystem changes
     #[arg(short, long, value_enum, default_value_t, conflicts_with = "files")]
-    output: Listing,
+    output: ReportFormat,
 }
 
 /// Runs `clusterctl diff`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let Some(task) = &args.task else { return apply::diff(&args.manifests, connection, out).await };
     list(&reference(task, args.container.as_deref())?, args.output, &Client::new(connection)?, out).await
 }
 
 async fn list(
     wanted: &ContainerRef,
-    format: Listing,
+    format: ReportFormat,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let call = async |channel| containers(channel).diff(wanted.clone()).await;
-    let mut changes = client.call_with(Patience::Short, None, call).await?;
+    let mut changes = client.call_with(RetryPolicy::FailFast, None, call).await?;
     let mut items = Vec::new();
     while let Some(change) = next(&mut changes).await? {
         let (letter, word) = match change.kind() {
@@ -62,11 +62,11 @@ async fn list(
             Kind::Deleted => ('D', "deleted"),
         };
         match format {
-            Listing::Table => out.line(format_args!("{letter} {}", printable(&change.path, "")))?,
-            Listing::Json => items.push(json!({ "change": word, "path": change.path })),
+            ReportFormat::Table => out.line(format_args!("{letter} {}", printable(&change.path, "")))?,
+            ReportFormat::Json => items.push(json!({ "change": word, "path": change.path })),
         }
     }
-    if format == Listing::Json {
+    if format == ReportFormat::Json {
         out.json(&json!({ "items": items }))?;
     }
     Ok(ExitCode::SUCCESS)

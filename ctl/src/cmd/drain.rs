@@ -1,27 +1,29 @@
 //! `drain`: migrates all tasks off a node, after printing which tasks can migrate and what blocks the others.
 
 use super::cordon::node_request;
-use super::{INTERRUPTED, dry_suffix};
+use super::{EXIT_INTERRUPTED, dry_suffix};
 use crate::client::Client;
 use crate::connections;
-use crate::object::{self, Kind, Object};
-use crate::output::migration::{figures, is_over, reason};
-use crate::output::progress::{Waiting, doing};
-use crate::output::{Out, table};
+use crate::object::{self, Object, ObjectKind};
+use crate::output::migration::{is_finished, migration_stats, reason};
+use crate::output::progress::{Spinner, current_activity};
+use crate::output::{Printer, table};
 use crate::wait::WaitFlags;
-use crate::wait::{unless_interrupted, within};
-use crate::watch::{Change, Watch};
+use crate::wait::{unless_interrupted, with_timeout};
+use crate::watch::{Watch, WatchEvent};
 use dray_proto::v1::nodes_client::NodesClient;
-use dray_proto::v1::{Blocked, DrainResponse, Liveness, Migration, MigrationPhase, NodeRequest, TaskPhase};
+use dray_proto::v1::{
+    BlockedTask, DrainResponse, Liveness, Migration, MigrationPhase, NodeRequest, TaskPhase,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// Interval for refreshing the drain plan while no migration is in progress.
-const LOOK: Duration = Duration::from_secs(5);
+const PLAN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval for checking whether external connections are still routed through the node.
-const CONNECTIONS_LOOK: Duration = Duration::from_secs(1);
+const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,10 +48,9 @@ Examples:
 The exit code is 1 if tasks remain (or would remain) on the node, or if the node is lost before
 they have migrated. Ctrl-C only stops waiting; the drain continues.";
 
-const NOT_INSIDE: &str =
-    "tasks were not inspected for migration blockers; to check a task, run `clusterctl migrate TASK --dry-run`";
+const DRY_RUN_NOTE: &str = "tasks were not inspected for migration blockers; to check a task, run `clusterctl migrate TASK --dry-run`";
 
-const HOW_TO_FINISH: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` restarts all tasks of its \
+const BLOCKED_TASKS_HINT: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` restarts all tasks of its \
     workload, discarding their memory; tasks without volumes then leave the node";
 
 #[derive(Debug, clap::Args)]
@@ -69,49 +70,56 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl drain`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let request = node_request(&args.node, args.dry_run)?;
     let plan = drain(client, &request).await?;
     let node = &request.name;
     show(out, node, &plan, args.dry_run)?;
     if args.dry_run {
-        out.note(NOT_INSIDE);
+        out.note(DRY_RUN_NOTE);
         return Ok(if plan.blocked.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
     if !args.wait.is_enabled() {
         return Ok(ExitCode::SUCCESS);
     }
     let what = format!("waiting for node/{node} (still draining)");
-    let emptied = within(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
-    let Some(End { left, lost }) = unless_interrupted(emptied).await? else {
-        out.note(goes_on(node));
-        return Ok(ExitCode::from(INTERRUPTED));
+    let emptied = with_timeout(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
+    let Some(DrainOutcome { remaining, lost }) = unless_interrupted(emptied).await? else {
+        out.note(still_draining_note(node));
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     for task in &lost {
         out.warning(format_args!("{node} was lost before {task} was migrated: the task lost its memory and will restart on another node if possible"));
     }
-    if left.is_empty() && lost.is_empty() {
+    if remaining.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
-        let outlived = outlive(client, node, args.connections.unwrap_or_default(), out);
-        return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(INTERRUPTED)));
+        let outlived = wait_for_connections(client, node, args.connections.unwrap_or_default(), out);
+        return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
     }
-    for Blocked { task, reason } in &left {
+    for BlockedTask { task, reason } in &remaining {
         out.warning(format_args!("{task} is still on {node}: {reason}"));
     }
-    if !left.is_empty() {
-        out.note(HOW_TO_FINISH);
+    if !remaining.is_empty() {
+        out.note(BLOCKED_TASKS_HINT);
     }
-    out.note(goes_on(node));
+    out.note(still_draining_note(node));
     Ok(ExitCode::FAILURE)
 }
 
 /// Waits up to `limit` for external connections through the node to close, and warns about any that remain.
-async fn outlive(client: &Client, node: &str, limit: Duration, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn wait_for_connections(
+    client: &Client,
+    node: &str,
+    limit: Duration,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let ends = Instant::now() + limit;
-    let mut waiting = Waiting::new(out);
+    let mut waiting = Spinner::new(out);
     loop {
         // If the agent is gone, so are the connections.
-        let Ok(passing) = connections::through(client, node).await else { return Ok(ExitCode::SUCCESS) };
+        let Ok(passing) = connections::routed_through(client, node).await else {
+            return Ok(ExitCode::SUCCESS);
+        };
         let Some(left) = connections::summary(&passing) else { return Ok(ExitCode::SUCCESS) };
         let left = format!("external connections still routed through {node}: {left}");
         if Instant::now() >= ends {
@@ -121,12 +129,12 @@ async fn outlive(client: &Client, node: &str, limit: Duration, out: &mut Out) ->
             ));
             return Ok(if limit.is_zero() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
-        waiting.say(out, left);
-        tokio::time::sleep(CONNECTIONS_LOOK).await;
+        waiting.set_message(out, left);
+        tokio::time::sleep(CONNECTIONS_POLL_INTERVAL).await;
     }
 }
 
-fn goes_on(node: &str) -> String {
+fn still_draining_note(node: &str) -> String {
     format!("node/{node} is still draining; to cancel, run `clusterctl uncordon {node}`")
 }
 
@@ -134,10 +142,10 @@ async fn drain(client: &Client, request: &NodeRequest) -> anyhow::Result<DrainRe
     Ok(client.call(async |channel| NodesClient::new(channel).drain(request.clone()).await).await?)
 }
 
-fn show(out: &mut Out, node: &str, plan: &DrainResponse, dry_run: bool) -> anyhow::Result<()> {
+fn show(out: &mut Printer, node: &str, plan: &DrainResponse, dry_run: bool) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
-    let moving = plan.moving.iter().map(|task| [task.clone(), "migrate".into(), String::new()]);
+    let moving = plan.migrating.iter().map(|task| [task.clone(), "migrate".into(), String::new()]);
     match table::plan(moving, &plan.blocked) {
         Some(table) => out.bytes(table.as_bytes())?,
         None => out.line("no tasks to migrate")?,
@@ -146,9 +154,9 @@ fn show(out: &mut Out, node: &str, plan: &DrainResponse, dry_run: bool) -> anyho
 }
 
 /// The tasks that a drain failed to migrate.
-struct End {
+struct DrainOutcome {
     /// Tasks that are still on the node.
-    left: Vec<Blocked>,
+    remaining: Vec<BlockedTask>,
     /// Tasks that were lost with the node.
     lost: Vec<String>,
 }
@@ -158,133 +166,136 @@ async fn until_empty(
     client: &Client,
     node: &str,
     plan: &DrainResponse,
-    out: &mut Out,
-) -> anyhow::Result<End> {
-    let mut tasks = Watch::open(client, Kind::Task, "").await?;
-    let mut migrations = Watch::open(client, Kind::Migration, "").await?;
-    let mut looks = tokio::time::interval(LOOK);
-    looks.reset();
-    let mut drain = Drain::new(node, &plan.blocked);
-    let mut waiting = Waiting::new(out);
+    out: &mut Printer,
+) -> anyhow::Result<DrainOutcome> {
+    let mut tasks = Watch::open(client, ObjectKind::Task, "").await?;
+    let mut migrations = Watch::open(client, ObjectKind::Migration, "").await?;
+    let mut polls = tokio::time::interval(PLAN_POLL_INTERVAL);
+    polls.reset();
+    let mut drain = DrainTracker::new(node, &plan.blocked);
+    let mut waiting = Spinner::new(out);
     loop {
         // Cancel-safe: `next` holds no change across an await, and a due tick stays due.
         let is_due = tokio::select! {
             change = tasks.next() => { drain.task(change?); false }
             change = migrations.next() => {
                 if let Some(text) = drain.migration(change?) {
-                    waiting.keep(out, &text);
+                    waiting.print_above(out, &text);
                 }
                 false
             }
-            _ = looks.tick() => true,
+            _ = polls.tick() => true,
         };
-        if drain.is_still() && (is_due || drain.moving() == 0) {
-            let plan = look(client, node).await?;
+        if drain.is_idle() && (is_due || drain.pending_count() == 0) {
+            let plan = refresh_plan(client, node).await?;
             drain.blocked = names(&plan.blocked);
-            if plan.moving.is_empty() {
-                let found = object::get(client, Kind::Node, node).await?;
+            if plan.migrating.is_empty() {
+                let found = object::get(client, ObjectKind::Node, node).await?;
                 let is_lost = matches!(found, Object::Node(found) if found.liveness() == Liveness::Lost);
-                return Ok(End {
-                    left: plan.blocked,
-                    lost: if is_lost { drain.unmoved() } else { Vec::new() },
+                return Ok(DrainOutcome {
+                    remaining: plan.blocked,
+                    lost: if is_lost { drain.unmigrated() } else { Vec::new() },
                 });
             }
         }
         if drain.is_synced() {
-            waiting.say_quietly(out, drain.progress());
+            waiting.set_message_quietly(out, drain.progress());
         }
     }
 }
 
 /// Fetches the current drain plan with a dry run. Fails if the node has been uncordoned.
-async fn look(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
-    if let Object::Node(found) = object::get(client, Kind::Node, node).await?
+async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
+    if let Object::Node(found) = object::get(client, ObjectKind::Node, node).await?
         && !found.draining
     {
-        let events = object::list(client, Kind::Event, "").await?;
-        let user = events.iter().rev().filter(|event| event.is_part_of(Kind::Node, node)).find_map(|event| {
-            match event {
-                Object::Event(event) if event.reason == "Uncordoned" => Some(event.by.as_str()),
-                _ => None,
-            }
-        });
+        let events = object::list(client, ObjectKind::Event, "").await?;
+        let user =
+            events.iter().rev().filter(|event| event.is_part_of(ObjectKind::Node, node)).find_map(|event| {
+                match event {
+                    Object::Event(event) if event.reason == "Uncordoned" => Some(event.by.as_str()),
+                    _ => None,
+                }
+            });
         let user = user.filter(|user| !user.is_empty()).unwrap_or("an unknown user");
         anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
     }
     drain(client, &node_request(node, true)?).await
 }
 
-fn names(blocked: &[Blocked]) -> BTreeSet<String> {
+fn names(blocked: &[BlockedTask]) -> BTreeSet<String> {
     blocked.iter().map(|blocked| blocked.task.clone()).collect()
 }
 
 /// The progress of a drain, built from the task and migration watches.
-struct Drain<'a> {
+struct DrainTracker<'a> {
     node: &'a str,
     /// Tasks that can't be migrated.
     blocked: BTreeSet<String>,
     /// Tasks that are running or about to run on the node.
-    there: BTreeSet<String>,
+    on_node: BTreeSet<String>,
     /// Tasks that were reassigned from the node while running, by migration or otherwise.
-    taken: BTreeSet<String>,
+    reassigned: BTreeSet<String>,
     /// Tasks that migrated off the node successfully.
-    moved: BTreeSet<String>,
+    migrated: BTreeSet<String>,
     /// Migrations from and to the node, by name.
     migrations: BTreeMap<String, Migration>,
     tasks_synced: bool,
     migrations_synced: bool,
 }
 
-impl Drain<'_> {
-    fn new<'a>(node: &'a str, blocked: &[Blocked]) -> Drain<'a> {
-        Drain {
+impl DrainTracker<'_> {
+    fn new<'a>(node: &'a str, blocked: &[BlockedTask]) -> DrainTracker<'a> {
+        DrainTracker {
             node,
             blocked: names(blocked),
-            there: BTreeSet::new(),
-            taken: BTreeSet::new(),
-            moved: BTreeSet::new(),
+            on_node: BTreeSet::new(),
+            reassigned: BTreeSet::new(),
+            migrated: BTreeSet::new(),
             migrations: BTreeMap::new(),
             tasks_synced: false,
             migrations_synced: false,
         }
     }
 
-    fn task(&mut self, change: Change) {
+    fn task(&mut self, change: WatchEvent) {
         match change {
-            Change::Now(Object::Task(task))
-                if task.node == self.node && !task.seated && !has_ended(task.phase()) =>
+            WatchEvent::Updated(Object::Task(task))
+                if task.node == self.node && !task.pinned && !is_terminated(task.phase()) =>
             {
-                self.there.insert(task.id);
+                self.on_node.insert(task.id);
             }
-            Change::Now(Object::Task(task)) if task.node != self.node => {
-                self.taken.extend(self.there.take(&task.id))
+            WatchEvent::Updated(Object::Task(task)) if task.node != self.node => {
+                self.reassigned.extend(self.on_node.take(&task.id))
             }
-            Change::Now(object) | Change::Removed(object) => drop(self.there.remove(&object.name())),
-            Change::Synced => self.tasks_synced = true,
-            Change::Restarted => (self.there, self.tasks_synced) = (BTreeSet::new(), false),
+            WatchEvent::Updated(object) | WatchEvent::Removed(object) => {
+                drop(self.on_node.remove(&object.name()))
+            }
+            WatchEvent::Synced => self.tasks_synced = true,
+            WatchEvent::Restarted => (self.on_node, self.tasks_synced) = (BTreeSet::new(), false),
         }
     }
 
     /// Records a migration watch event. Returns a message if a migration off the node has just finished.
-    fn migration(&mut self, change: Change) -> Option<String> {
+    fn migration(&mut self, change: WatchEvent) -> Option<String> {
         let migration = match change {
-            Change::Now(Object::Migration(migration)) => migration,
-            Change::Synced => {
+            WatchEvent::Updated(Object::Migration(migration)) => migration,
+            WatchEvent::Synced => {
                 self.migrations_synced = true;
                 return None;
             }
-            Change::Restarted => {
+            WatchEvent::Restarted => {
                 (self.migrations, self.migrations_synced) = (BTreeMap::new(), false);
                 return None;
             }
-            Change::Now(_) | Change::Removed(_) => return None,
+            WatchEvent::Updated(_) | WatchEvent::Removed(_) => return None,
         };
         if migration.source != self.node && migration.target != self.node {
             return None;
         }
-        let over = is_over(&migration);
+        let over = is_finished(&migration);
         let known = self.migrations.insert(migration.name.clone(), migration.clone());
-        let was_going = known.is_some_and(|before| !is_over(&before));
+        let was_going = known.is_some_and(|before| !is_finished(&before));
         if !(over && was_going && migration.source == self.node) {
             return None;
         }
@@ -292,16 +303,16 @@ impl Drain<'_> {
         Some(if migration.phase() == MigrationPhase::Aborted {
             format!("{task} failed to migrate ({name} aborted: {})", reason(failure))
         } else {
-            self.moved.insert(task.clone());
-            format!("{task} migrated to {target} ({name}: {})", figures(&migration))
+            self.migrated.insert(task.clone());
+            format!("{task} migrated to {target} ({name}: {})", migration_stats(&migration))
         })
     }
 
     /// Returns the tasks that are neither migrated nor blocked. The watch may lag, so tasks that still appear
     /// to be on the node count too.
-    fn unmoved(&self) -> Vec<String> {
-        let all = self.taken.union(&self.there);
-        all.filter(|task| !self.moved.contains(*task) && !self.blocked.contains(*task)).cloned().collect()
+    fn unmigrated(&self) -> Vec<String> {
+        let all = self.reassigned.union(&self.on_node);
+        all.filter(|task| !self.migrated.contains(*task) && !self.blocked.contains(*task)).cloned().collect()
     }
 
     fn is_synced(&self) -> bool {
@@ -309,31 +320,34 @@ impl Drain<'_> {
     }
 
     /// Whether both watches are synced and no migration is in progress.
-    fn is_still(&self) -> bool {
-        self.is_synced() && self.going().is_none()
+    fn is_idle(&self) -> bool {
+        self.is_synced() && self.active_migration().is_none()
     }
 
     /// Returns any migration to or from the node that is in progress.
-    fn going(&self) -> Option<&Migration> {
-        self.migrations.values().find(|migration| !is_over(migration))
+    fn active_migration(&self) -> Option<&Migration> {
+        self.migrations.values().find(|migration| !is_finished(migration))
     }
 
     /// Returns the number of unblocked tasks that have yet to migrate.
-    fn moving(&self) -> usize {
-        self.there.difference(&self.blocked).count()
+    fn pending_count(&self) -> usize {
+        self.on_node.difference(&self.blocked).count()
     }
 
     fn progress(&self) -> String {
-        let left = format!("{} left to migrate from {}", self.moving(), self.node);
-        let leaving = self.migrations.values().find(|one| one.source == self.node && !is_over(one));
+        let left = format!("{} left to migrate from {}", self.pending_count(), self.node);
+        let leaving = self.migrations.values().find(|one| one.source == self.node && !is_finished(one));
         let Some(migration) = leaving else { return left };
         let Migration { name, task, target, .. } = migration;
-        format!("{left}; migrating {task} to {target} ({name}: {})", doing(migration).unwrap_or_default())
+        format!(
+            "{left}; migrating {task} to {target} ({name}: {})",
+            current_activity(migration).unwrap_or_default()
+        )
     }
 }
 
 /// Whether a task has exited or stopped and won't run again on its node.
-fn has_ended(phase: TaskPhase) -> bool {
+fn is_terminated(phase: TaskPhase) -> bool {
     matches!(phase, TaskPhase::Exited | TaskPhase::Stopped)
 }
 
@@ -343,17 +357,17 @@ mod tests {
     use dray_proto::v1::Task;
 
     #[test]
-    fn a_task_that_left_without_a_move_is_known() {
-        let mut drain = Drain::new("a", &[]);
+    fn detects_task_reassigned_without_migration() {
+        let mut drain = DrainTracker::new("a", &[]);
         for (id, end) in [("web-0", MigrationPhase::Cleaned), ("web-1", MigrationPhase::Aborted)] {
             for (node, phase) in [("a", MigrationPhase::Prepared), ("b", end)] {
                 let task = Task { id: id.into(), node: node.into(), ..Default::default() };
                 let (name, source, phase) = (id.into(), "a".into(), phase.into());
                 let migration = Migration { name, task: id.into(), source, phase, ..Default::default() };
-                drain.task(Change::Now(Object::Task(task)));
-                drain.migration(Change::Now(Object::Migration(migration)));
+                drain.task(WatchEvent::Updated(Object::Task(task)));
+                drain.migration(WatchEvent::Updated(Object::Migration(migration)));
             }
         }
-        assert_eq!(drain.unmoved(), ["web-1"]);
+        assert_eq!(drain.unmigrated(), ["web-1"]);
     }
 }

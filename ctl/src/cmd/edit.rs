@@ -3,12 +3,12 @@
 use super::{apply, workloads};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::Usage;
+use crate::error::UsageError;
 use crate::object::Object;
-use crate::object::{self, Kind};
-use crate::output::{Out, yaml};
+use crate::object::{self, ObjectKind};
+use crate::output::{Printer, yaml};
 use crate::wait::unless_interrupted;
-use crate::wait::{WaitFlags, Wanted, until_ready};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use anyhow::{Context, ensure};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -37,15 +37,16 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl edit`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let [name] = &workloads(&args.target, "edited")?[..] else {
-        return Err(Usage("only one workload can be edited at a time".into()).into());
+        return Err(UsageError("only one workload can be edited at a time".into()).into());
     };
     // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
-    let before = yaml(&object::get(&Client::new(connection)?, Kind::Workload, name).await?)?;
-    let path = draft(name, &before)?;
+    let before = yaml(&object::get(&Client::new(connection)?, ObjectKind::Workload, name).await?)?;
+    let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
-    let after = std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    let after =
+        std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
     if after == before || after.trim().is_empty() {
         std::fs::remove_file(&path)?;
         edited?;
@@ -54,7 +55,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     }
     let applied = async {
         edited?;
-        unless_interrupted(apply::run(&apply::Args::of_file(&path), connection, out))
+        unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out))
             .await?
             .context("interrupted")
     }
@@ -69,15 +70,15 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     let code = applied?;
     let client = Client::new(connection)?;
     if args.wait.is_enabled()
-        && let Object::Workload(workload) = object::get(&client, Kind::Workload, name).await?
+        && let Object::Workload(workload) = object::get(&client, ObjectKind::Workload, name).await?
     {
-        until_ready(&client, vec![Wanted::last_asked_for(&workload)], out).await?;
+        wait_until_ready(&client, vec![WaitGoal::last_applied(&workload)], out).await?;
     }
     Ok(code)
 }
 
 /// Writes a manifest to a new temporary file that only this user can read. The caller removes the file.
-pub(super) fn draft(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
+pub(super) fn write_temp_manifest(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
     let file = tempfile::Builder::new().prefix(&format!("{name}-")).suffix(".yaml").tempfile();
     let mut file = file.context("failed to create a temporary file")?;
     file.write_all(manifest.as_bytes()).context("failed to write the temporary file")?;
@@ -94,8 +95,16 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
     let _ignored = signal(SignalKind::interrupt())?;
     // Run through a shell, because the variable may contain arguments.
     let mut shell = tokio::process::Command::new("sh");
-    let status =
-        shell.arg("-c").arg(format!("{editor} \"$0\"")).arg(path).status().await.context("failed to run sh to launch the editor")?;
-    ensure!(status.success(), "editor `{editor}` failed ({status}); set $VISUAL or $EDITOR to use a different one");
+    let status = shell
+        .arg("-c")
+        .arg(format!("{editor} \"$0\""))
+        .arg(path)
+        .status()
+        .await
+        .context("failed to run sh to launch the editor")?;
+    ensure!(
+        status.success(),
+        "editor `{editor}` failed ({status}); set $VISUAL or $EDITOR to use a different one"
+    );
     Ok(())
 }

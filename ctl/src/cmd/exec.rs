@@ -1,11 +1,11 @@
 //! `exec`: runs a command in a task's container, optionally with a TTY.
 
 use crate::client::Client;
-use crate::error::{CallError, Usage};
-use crate::object::{Kind, bare};
-use crate::output::Out;
+use crate::error::{CallError, UsageError};
+use crate::object::{ObjectKind, bare_name};
+use crate::output::Printer;
 use crate::stream::container::open_streams;
-use crate::terminal::{self, Raw};
+use crate::terminal::{self, RawMode};
 use anyhow::Context;
 use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
@@ -18,10 +18,10 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 /// Maximum number of stdin bytes per gRPC message.
-const PIECE: usize = 32 << 10;
+const STDIN_CHUNK_BYTES: usize = 32 << 10;
 
 /// Error message for a stream that closes before the exit code arrives.
-const LOST: &str = "connection lost; the command may still be running in the container";
+const CONNECTION_LOST: &str = "connection lost; the command may still be running in the container";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,7 +59,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     user: Option<String>,
     /// Set an environment variable. Without a value, it is taken from the local environment
-    #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = super::run::variable)]
+    #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = super::run::parse_env_var)]
     env: Vec<dray_proto::v1::EnvVar>,
     /// Working directory inside the container (default: the container's working directory)
     #[arg(short, long, value_name = "DIR")]
@@ -80,14 +80,14 @@ impl Args {
 }
 
 /// Runs `clusterctl exec` and returns the remote command's exit code.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let no_terminal = args.tty && args.stdin && !std::io::stdin().is_terminal();
     if no_terminal {
         out.warning("unable to use a TTY: stdin is not a terminal");
     }
     let tty = args.tty && !no_terminal;
     let start = ExecStart {
-        task: bare(Kind::Task, &args.task)?,
+        task: bare_name(ObjectKind::Task, &args.task)?,
         container: args.container.clone().unwrap_or_default(),
         command: args.command.clone(),
         user: args.user.clone().unwrap_or_default(),
@@ -95,16 +95,19 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         working_dir: args.workdir.clone().unwrap_or_default(),
         tty,
         stdin: args.stdin,
-        size: size().filter(|_| tty),
+        size: terminal_size().filter(|_| tty),
     };
     if start.command.first().is_none_or(String::is_empty) {
-        return Err(Usage("a command is required: `clusterctl exec TASK COMMAND`".into()).into());
+        return Err(UsageError("a command is required: `clusterctl exec TASK COMMAND`".into()).into());
     }
     let call = async |channel, requests| TasksClient::new(channel).exec(requests).await;
     let (requests, output) =
         open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
     // Every exit path from here drops `raw`, which restores the terminal.
-    let raw = (tty && args.stdin).then(Raw::enter).transpose().context("failed to put the terminal into raw mode")?;
+    let raw = (tty && args.stdin)
+        .then(RawMode::enter)
+        .transpose()
+        .context("failed to put the terminal into raw mode")?;
     if args.stdin {
         std::thread::spawn({
             let requests = requests.clone();
@@ -116,14 +119,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::from(code?))
 }
 
-pub(super) fn size() -> Option<TerminalSize> {
+pub(super) fn terminal_size() -> Option<TerminalSize> {
     terminal::size().map(|(rows, columns)| TerminalSize { rows, columns })
 }
 
 /// Forwards stdin until EOF. Runs on its own thread, because a terminal read can't be cancelled.
 fn send_stdin(requests: &mpsc::Sender<ExecRequest>) {
     let mut stdin = std::io::stdin().lock();
-    let mut piece = vec![0; PIECE];
+    let mut piece = vec![0; STDIN_CHUNK_BYTES];
     loop {
         let message = match stdin.read(&mut piece) {
             Ok(0) | Err(_) => Input::StdinClosed(true),
@@ -141,7 +144,7 @@ async fn relay(
     mut output: Streaming<ExecResponse>,
     requests: mpsc::Sender<ExecRequest>,
     tty: bool,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<u8> {
     let mut resized = signal(SignalKind::window_change())?;
     let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
@@ -149,21 +152,21 @@ async fn relay(
         // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays pending.
         tokio::select! {
             response = output.message() => {
-                let Some(response) = response.map_err(|status| CallError::Refused(status.into())).context(LOST)? else {
-                    anyhow::bail!(LOST);
+                let Some(response) = response.map_err(|status| CallError::Refused(status.into())).context(CONNECTION_LOST)? else {
+                    anyhow::bail!(CONNECTION_LOST);
                 };
                 if let Some(code) = show(response, out)? {
                     return Ok(code);
                 }
             }
             _ = resized.recv(), if tty => resize(&requests).await,
-            signal = stopped(&mut terminated, &mut hung_up) => return Ok(128 + signal),
+            signal = termination_signal(&mut terminated, &mut hung_up) => return Ok(128 + signal),
         }
     }
 }
 
 /// Prints one output message, or returns the exit code if the message carries it.
-fn show(response: ExecResponse, out: &mut Out) -> std::io::Result<Option<u8>> {
+fn show(response: ExecResponse, out: &mut Printer) -> std::io::Result<Option<u8>> {
     match response.message {
         Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
         Some(Output::Stderr(bytes)) => out.error_bytes(&bytes)?,
@@ -174,14 +177,14 @@ fn show(response: ExecResponse, out: &mut Out) -> std::io::Result<Option<u8>> {
 }
 
 async fn resize(requests: &mpsc::Sender<ExecRequest>) {
-    if let Some(size) = size() {
+    if let Some(size) = terminal_size() {
         // The command may have exited already.
         let _ = requests.send(ExecRequest { message: Some(Input::Resize(size)) }).await;
     }
 }
 
 /// Waits for SIGTERM or SIGHUP and returns the signal number.
-pub(super) async fn stopped(terminated: &mut Signal, hung_up: &mut Signal) -> u8 {
+pub(super) async fn termination_signal(terminated: &mut Signal, hung_up: &mut Signal) -> u8 {
     tokio::select! {
         _ = terminated.recv() => 15,
         _ = hung_up.recv() => 1,
@@ -194,7 +197,7 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn a_command_keeps_its_own_flags_with_or_without_dashes_before_it() {
+    fn flags_after_command_are_passed_through() {
         for (line, words) in [
             ("exec -i redis-0 sh -c --timeout", &["sh", "-c", "--timeout"][..]),
             ("exec -i redis-0 -- sh -c --timeout", &["sh", "-c", "--timeout"]),

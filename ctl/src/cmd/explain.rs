@@ -1,9 +1,9 @@
 //! `explain`: prints the reference manifest from `docs/manifest.md`, which lists every field.
 
-use crate::output::Out;
+use crate::output::Printer;
 use std::process::ExitCode;
 
-const PAGE: &str = include_str!("../../../docs/manifest.md");
+const MANIFEST_DOC: &str = include_str!("../../../docs/manifest.md");
 
 const EXAMPLES: &str = "\
 Examples:
@@ -19,12 +19,12 @@ pub(crate) struct Args {}
 
 /// Returns the reference manifest: the first YAML block of `docs/manifest.md`.
 pub(crate) fn manifest() -> &'static str {
-    let (_, after) = PAGE.split_once("```yaml\n").unwrap_or_default();
+    let (_, after) = MANIFEST_DOC.split_once("```yaml\n").unwrap_or_default();
     after.split_once("```").unwrap_or_default().0
 }
 
 /// Runs `clusterctl explain`.
-pub(crate) fn run(out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(out: &mut Printer) -> anyhow::Result<ExitCode> {
     out.bytes(manifest().as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -2,23 +2,23 @@
 
 mod filter;
 
-use super::cluster::without_majority;
+use super::cluster::client_without_quorum;
 use super::style;
 use crate::client::Client;
-use crate::error::{CallError, Usage};
-use crate::object::{self, Kind, Object, Target, known_kinds};
-use crate::output::{Encoding, Format, Out, Style, table};
+use crate::error::{CallError, UsageError};
+use crate::object::{self, Object, ObjectKind, ObjectSelection, known_kinds};
+use crate::output::{Encoding, Format, PrintOptions, Printer, table};
 use crate::render;
 use crate::render::view;
-use crate::watch::{Change, Watch};
+use crate::watch::{Watch, WatchEvent};
 use dray_linux::clock::unix_ms;
-use filter::Filter;
+use filter::ObjectFilter;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long `get` waits for a response before checking whether the schedulers have a quorum.
-const MAJORITY_LOOK_AFTER: Duration = Duration::from_secs(3);
+const QUORUM_CHECK_DELAY: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,14 +54,14 @@ pub(crate) struct Args {
     #[arg(required = true, value_name = "KIND [NAME]")]
     target: Vec<String>,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListOptions,
     #[command(flatten)]
-    filter: Filter,
+    filter: ObjectFilter,
 }
 
 /// The `get` flags that apply to every object kind.
 #[derive(Debug, clap::Args)]
-pub(super) struct Listing {
+pub(super) struct ListOptions {
     /// Output format
     #[arg(short, long, default_value = "table")]
     output: Format,
@@ -77,30 +77,31 @@ pub(super) struct Listing {
 }
 
 /// Runs `clusterctl get`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if args.target == ["all"] {
         return show_all(args, client, out).await;
     }
-    let mut target = Target::parse(&args.target)?;
-    let filter = args.filter.clone().fitted_to(&mut target)?;
+    let mut target = ObjectSelection::parse(&args.target)?;
+    let filter = args.filter.clone().resolve_for(&mut target)?;
     show(target, &filter, &args.listing, client, out).await
 }
 
 /// Runs `get all`, which lists workloads, tasks and volumes.
-async fn show_all(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let Listing { output, watch, selector, no_headers } = &args.listing;
-    if *watch || args.filter != Filter::default() {
-        return Err(
-            Usage("`get all` can't watch or filter; name one kind, as in `get tasks -w`".into()).into()
-        );
+async fn show_all(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let ListOptions { output, watch, selector, no_headers } = &args.listing;
+    if *watch || args.filter != ObjectFilter::default() {
+        return Err(UsageError(
+            "`get all` can't watch or filter; name one kind, as in `get tasks -w`".into(),
+        )
+        .into());
     }
     let mut lists = Vec::new();
-    for kind in [Kind::Workload, Kind::Task, Kind::Volume] {
+    for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
         lists.push(object::list(client, kind, selector).await?);
     }
     lists.retain(|list| !list.is_empty());
-    let style = Style { headers: !no_headers, ..style(*output) };
-    if !output.is_for_people() {
+    let style = PrintOptions { headers: !no_headers, ..style(*output) };
+    if !output.is_human_readable() {
         out.objects(&lists.concat(), style, false)?;
     } else if lists.is_empty() {
         out.note("No workloads, tasks or volumes found.");
@@ -114,57 +115,57 @@ async fn show_all(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result
 
 /// Lists all objects of a kind, for `list` subcommands such as `checkpoint list`.
 pub(super) async fn list(
-    kind: Kind,
-    args: &Listing,
+    kind: ObjectKind,
+    args: &ListOptions,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    show(Target { kind, names: Vec::new() }, &Filter::default(), args, client, out).await
+    show(ObjectSelection { kind, names: Vec::new() }, &ObjectFilter::default(), args, client, out).await
 }
 
 async fn show(
-    target: Target,
-    filter: &Filter,
-    args: &Listing,
+    target: ObjectSelection,
+    filter: &ObjectFilter,
+    args: &ListOptions,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     if !target.names.is_empty() && !args.selector.is_empty() {
-        return Err(Usage("names cannot be combined with --selector".into()).into());
+        return Err(UsageError("names cannot be combined with --selector".into()).into());
     }
-    let style = Style { headers: !args.no_headers, ..style(args.output) };
+    let style = PrintOptions { headers: !args.no_headers, ..style(args.output) };
     if args.watch {
-        let shows = |object: &Object| is_named(&target, object) && filter.shows(object, style.now_ms);
+        let shows = |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
         let watch = Watch::open(client, target.kind, &args.selector).await?;
-        return follow(watch, shows, Columns::new(target.kind, style), out).await;
+        return follow(watch, shows, WatchTable::new(target.kind, style), out).await;
     }
-    let stranded = async {
-        tokio::time::sleep(MAJORITY_LOOK_AFTER).await;
-        without_majority(client).await
+    let quorum_lost = async {
+        tokio::time::sleep(QUORUM_CHECK_DELAY).await;
+        client_without_quorum(client).await
     };
     // Cancel-safe: both arms only read.
     let (mut objects, code) = tokio::select! {
         objects = fetch(client, &target, &args.selector) => (objects?, ExitCode::SUCCESS),
-        Some(scheduler) = stranded => {
+        Some(scheduler) = quorum_lost => {
             out.warning("the schedulers have no quorum; showing the last known state, which may be stale");
             let mut objects = object::last_known(&scheduler, target.kind, &args.selector).await?;
             objects.retain(|object| is_named(&target, object));
             (objects, ExitCode::FAILURE)
         }
     };
-    objects.retain(|object| filter.shows(object, style.now_ms));
-    if objects.is_empty() && args.output.is_for_people() {
+    objects.retain(|object| filter.matches(object, style.now_ms));
+    if objects.is_empty() && args.output.is_human_readable() {
         out.note(format_args!("No {} found.", target.kind.plural()));
     }
     out.objects(&objects, style, target.names.len() == 1)?;
     Ok(code)
 }
 
-fn is_named(target: &Target, object: &Object) -> bool {
+fn is_named(target: &ObjectSelection, object: &Object) -> bool {
     target.names.is_empty() || target.names.contains(&object.name())
 }
 
-async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Result<Vec<Object>> {
+async fn fetch(client: &Client, target: &ObjectSelection, selector: &str) -> anyhow::Result<Vec<Object>> {
     if target.names.is_empty() {
         return Ok(object::list(client, target.kind, selector).await?);
     }
@@ -179,25 +180,25 @@ async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Resu
 async fn follow(
     mut watch: Watch<'_>,
     shows: impl Fn(&Object) -> bool,
-    mut columns: Columns,
-    out: &mut Out,
+    mut columns: WatchTable,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let style = columns.style;
     let mut shown_tasks = BTreeSet::new();
     loop {
         let (object, removed) = match next(&mut watch, out).await? {
-            Change::Now(object) => (object, false),
-            Change::Removed(object) => (object, true),
-            Change::Synced if style.format.is_for_people() => {
+            WatchEvent::Updated(object) => (object, false),
+            WatchEvent::Removed(object) => (object, true),
+            WatchEvent::Synced if style.format.is_human_readable() => {
                 columns.flush(out)?;
                 continue;
             }
-            Change::Synced | Change::Restarted => continue,
+            WatchEvent::Synced | WatchEvent::Restarted => continue,
         };
         // Print a task one last time when it leaves the selected node.
         let was_shown = shown_tasks.remove(&object.name());
         match shows(&object) {
-            true if object.kind() == Kind::Task && !removed => drop(shown_tasks.insert(object.name())),
+            true if object.kind() == ObjectKind::Task && !removed => drop(shown_tasks.insert(object.name())),
             false if !was_shown => continue,
             true | false => {}
         }
@@ -211,17 +212,17 @@ async fn follow(
             Format::Data(jsonpath) => out.data(jsonpath, &view::ChangeView { object: &object, removed })?,
             Format::Name => {
                 let gone = if removed { " removed" } else { "" };
-                out.line(format_args!("{}/{}{gone}", object.kind().word(), object.name()))?;
+                out.line(format_args!("{}/{}{gone}", object.kind().singular(), object.name()))?;
             }
         }
     }
 }
 
 /// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable schedulers.
-async fn next(watch: &mut Watch<'_>, out: &mut Out) -> Result<Change, CallError> {
+async fn next(watch: &mut Watch<'_>, out: &mut Printer) -> Result<WatchEvent, CallError> {
     loop {
         match watch.next().await {
-            Err(CallError::NoAnswer { .. }) if watch.is_endless() => {
+            Err(CallError::Unreachable { .. }) if watch.is_endless() => {
                 out.warning("no scheduler is responding; the watch will resume once one is reachable");
                 watch.until_served().await;
                 out.note("reconnected to a scheduler");
@@ -233,26 +234,26 @@ async fn next(watch: &mut Watch<'_>, out: &mut Out) -> Result<Change, CallError>
 
 /// The table printed by `get --watch`. The initial objects are printed together; later rows can only widen
 /// the columns.
-struct Columns {
-    style: Style,
-    kind: Kind,
+struct WatchTable {
+    style: PrintOptions,
+    kind: ObjectKind,
     first: Option<Vec<Object>>,
     widths: Vec<usize>,
 }
 
-impl Columns {
-    fn new(kind: Kind, style: Style) -> Columns {
-        Columns { style, kind, first: Some(Vec::new()), widths: Vec::new() }
+impl WatchTable {
+    fn new(kind: ObjectKind, style: PrintOptions) -> WatchTable {
+        WatchTable { style, kind, first: Some(Vec::new()), widths: Vec::new() }
     }
 
-    fn row(&mut self, out: &mut Out, object: &Object, removed: bool) -> std::io::Result<()> {
+    fn row(&mut self, out: &mut Printer, object: &Object, removed: bool) -> std::io::Result<()> {
         if let Some(first) = self.first.as_mut() {
             if !removed {
                 first.push(object.clone());
             }
             return Ok(());
         }
-        let style = Style { now_ms: unix_ms(), ..self.style };
+        let style = PrintOptions { now_ms: unix_ms(), ..self.style };
         let mut cells = render::row(object, style.format == Format::Wide, style.now_ms);
         if removed && let Some(name) = cells.first_mut() {
             name.push_str(" (removed)");
@@ -264,7 +265,7 @@ impl Columns {
         out.line(table::padded(&cells, &self.widths))
     }
 
-    fn flush(&mut self, out: &mut Out) -> std::io::Result<()> {
+    fn flush(&mut self, out: &mut Printer) -> std::io::Result<()> {
         let Some(first) = self.first.take() else { return Ok(()) };
         let wide = self.style.format == Format::Wide;
         let heading = render::heading(self.kind, wide);

@@ -7,16 +7,16 @@ mod names;
 mod prune;
 mod remote;
 
-pub(crate) use remote::ensure;
+pub(crate) use remote::ensure_image;
 
-use super::delete::{self, How};
+use super::delete::{self, DeleteOptions};
 use super::style;
-use crate::client::{Client, Patience};
-use crate::object::{self, Kind, Object, Target};
-use crate::output::progress::Sending;
+use crate::client::{Client, RetryPolicy};
+use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::output::progress::UploadProgress;
 use crate::output::text::bytes;
-use crate::output::{Format, Out};
-use crate::stream::upload::{Sent, pieces};
+use crate::output::{Format, Printer};
+use crate::stream::upload::{ProgressCallback, file_chunks};
 use anyhow::Context;
 use clap::Subcommand;
 use dray_proto::v1::images_client::ImagesClient;
@@ -143,7 +143,7 @@ enum Command {
 }
 
 /// Runs a `clusterctl image` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Build(args) => build::run(args, client, out).await?,
         Command::Pull(args) => remote::pull(args, client, out).await?,
@@ -164,16 +164,16 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             report(out, images, "imported", *output)?;
         }
         Command::List { output } => {
-            let images = object::list(client, Kind::Image, "").await?;
-            if images.is_empty() && output.is_for_people() {
+            let images = object::list(client, ObjectKind::Image, "").await?;
+            if images.is_empty() && output.is_human_readable() {
                 out.note("No images found.");
             }
             out.objects(&images, style(*output), false)?;
         }
         Command::Delete { references, dry_run } => {
-            let images = Target { kind: Kind::Image, names: references.clone() };
-            let how = How { dry_run: *dry_run, ..How::default() };
-            return Ok(delete::all(client, &images, how, out).await?.1);
+            let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
+            let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
+            return Ok(delete::delete_objects(client, &images, how, out).await?.1);
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -181,39 +181,43 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 
 /// Imports an image archive. If the scheduler fails during the upload, the upload restarts on another
 /// scheduler.
-async fn import(client: &Client, path: &Path, name: &str, out: &Out) -> anyhow::Result<Vec<Image>> {
+async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyhow::Result<Vec<Image>> {
     let reading = || format!("failed to read {}", path.display());
     let about = std::fs::metadata(path).with_context(reading)?;
-    anyhow::ensure!(about.is_file(), "{} is not a regular file; to import a directory, archive it with tar first", path.display());
+    anyhow::ensure!(
+        about.is_file(),
+        "{} is not a regular file; to import a directory, archive it with tar first",
+        path.display()
+    );
     anyhow::ensure!(about.len() > 0, "{} is empty", path.display());
     std::fs::File::open(path).with_context(reading)?;
     // Ignore parse errors: the node reports what is wrong with the archive.
     let names = if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
     let start = ImportStart { reference: name.to_owned(), size_bytes: about.len(), names };
-    let sending = Sending::new(out, about.len());
-    let sent: Sent = Arc::new(sending.counter());
+    let sending = UploadProgress::new(out, about.len());
+    let sent: ProgressCallback = Arc::new(sending.counter());
     let send = async |channel| {
         let file = File::open(path).await?;
         ImagesClient::new(channel).import(messages(start.clone(), file, Arc::clone(&sent))).await
     };
-    let answer = client.call_with(Patience::Short, None, send).await;
-    Ok(answer.with_context(|| format!("failed to import {}", path.display()))?.images)
+    let response = client.call_with(RetryPolicy::FailFast, None, send).await;
+    Ok(response.with_context(|| format!("failed to import {}", path.display()))?.images)
 }
 
 /// Builds the import request stream: the name and size, followed by the file's chunks.
 fn messages(
     start: ImportStart,
     file: File,
-    sent: Sent,
+    sent: ProgressCallback,
 ) -> impl Stream<Item = ImportImageRequest> + Send + 'static {
     let message = |message| ImportImageRequest { message: Some(message) };
     let begin = futures::stream::once(std::future::ready(message(Message::Start(start))));
     // Read errors can be dropped: the scheduler detects the short upload.
-    begin.chain(pieces(file, sent, drop).map(move |chunk| message(Message::Chunk(chunk))))
+    begin.chain(file_chunks(file, sent, drop).map(move |chunk| message(Message::Chunk(chunk))))
 }
 
 /// Prints the resulting images. Human-readable output includes the verb `done`, such as "imported".
-fn report(out: &mut Out, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
+fn report(out: &mut Printer, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {
             for Image { reference, digest, size_bytes, .. } in images {

@@ -3,8 +3,8 @@
 use super::cordon::node_request;
 use super::dry_suffix;
 use crate::client::Client;
-use crate::error::Usage;
-use crate::output::Out;
+use crate::error::UsageError;
+use crate::output::Printer;
 use dray_proto::v1::LabelNodeRequest;
 use dray_proto::v1::nodes_client::NodesClient;
 use std::process::ExitCode;
@@ -37,14 +37,16 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl label`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut request =
         LabelNodeRequest { node: Some(node_request(&args.node, args.dry_run)?), ..Default::default() };
     for label in &args.labels {
         match (label.split_once('='), label.strip_suffix('-')) {
             (Some((key, value)), _) => drop(request.set.insert(key.into(), value.into())),
             (None, Some(key)) => request.remove.push(key.into()),
-            (None, None) => return Err(Usage(format!("invalid label {label:?}: must be KEY=VALUE or KEY-")).into()),
+            (None, None) => {
+                return Err(UsageError(format!("invalid label {label:?}: must be KEY=VALUE or KEY-")).into());
+            }
         }
     }
     let node = client.call(async |channel| NodesClient::new(channel).label(request.clone()).await).await?;

@@ -3,13 +3,13 @@
 mod ports;
 mod status;
 
-use crate::output::progress::Waiting;
+use crate::output::progress::Spinner;
 use crate::output::text::count;
-use crate::output::{Format, Out};
+use crate::output::{Format, Printer};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use dray_local::{
-    Cluster, DEFAULT_DIR, Layout, Leave, MAX_NODES, MAX_SCHEDULERS, Member, Programs, Role, Wish,
+    Binaries, Cluster, DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Retain, Role, UpOptions,
 };
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
@@ -187,62 +187,67 @@ struct UpArgs {
 }
 
 /// Runs a `clusterctl local` subcommand.
-pub(crate) async fn run(args: &Args, out: &mut Out) -> Result<ExitCode> {
+pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
     let dir = &args.dir;
     if !matches!(args.command, Command::Status { .. }) {
         require_root()?;
     }
     match &args.command {
-        Command::Up(up) => bring_up(dir, &up.wish(), up.wait, out).await?,
+        Command::Up(up) => bring_up(dir, &up.cluster_options(), up.wait, out).await?,
         Command::AddNode => {
-            let nodes = existing(dir)?.layout().nodes;
+            let nodes = open_existing(dir)?.layout().nodes;
             ensure!(nodes < MAX_NODES, "cannot add a node: a local cluster is limited to {MAX_NODES} nodes");
-            bring_up(dir, &Wish { nodes: Some(nodes + 1), ..Wish::default() }, Duration::from_secs(60), out)
-                .await?;
+            bring_up(
+                dir,
+                &UpOptions { nodes: Some(nodes + 1), ..UpOptions::default() },
+                Duration::from_secs(60),
+                out,
+            )
+            .await?;
         }
         Command::Down { keep_data } => take_down(dir, *keep_data, out)?,
-        Command::Status { output } => return status::run(&existing(dir)?, *output, out).await,
+        Command::Status { output } => return status::run(&open_existing(dir)?, *output, out).await,
         Command::Kill { name, signal } => {
-            let cluster = existing(dir)?;
+            let cluster = open_existing(dir)?;
             cluster.signal(member(&cluster, name)?, *signal)?;
         }
         Command::Start { name } => {
-            let cluster = existing(dir)?;
-            cluster.start(member(&cluster, name)?, &Programs::beside_this_one()?)?;
+            let cluster = open_existing(dir)?;
+            cluster.start(member(&cluster, name)?, &Binaries::next_to_current_exe()?)?;
         }
         Command::Cut { name } => {
-            let cluster = existing(dir)?;
+            let cluster = open_existing(dir)?;
             cluster.cut(member(&cluster, name)?).await?;
         }
         Command::Join { name } => {
-            let cluster = existing(dir)?;
+            let cluster = open_existing(dir)?;
             cluster.join(member(&cluster, name)?).await?;
         }
-        Command::Ports => ports::run(&existing(dir)?).await?,
+        Command::Ports => ports::run(&open_existing(dir)?).await?,
         Command::Exec { name, command } => {
-            let cluster = existing(dir)?;
+            let cluster = open_existing(dir)?;
             exec(&cluster, member(&cluster, name)?, command)?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn bring_up(dir: &Path, wish: &Wish, timeout: Duration, out: &mut Out) -> Result<()> {
+async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut Printer) -> Result<()> {
     let start = Instant::now();
-    let programs = Programs::beside_this_one()?;
-    if wish.labels.is_some() && Cluster::open(dir)?.is_some() {
+    let programs = Binaries::next_to_current_exe()?;
+    if options.labels.is_some() && Cluster::open(dir)?.is_some() {
         out.warning(
             "--label takes effect when the agent restarts; use `clusterctl label node` to change a label immediately",
         );
     }
-    if (wish.cpu.is_some() || wish.memory.is_some()) && Cluster::open(dir)?.is_some() {
+    if (options.cpu.is_some() || options.memory.is_some()) && Cluster::open(dir)?.is_some() {
         out.warning("--node-cpu and --node-memory take effect when the agents restart");
     }
-    let mut waiting = Waiting::new(out);
-    let mut say = |text| waiting.say(out, text);
+    let mut waiting = Spinner::new(out);
+    let mut on_progress = |text| waiting.set_message(out, text);
     let up = async {
-        let cluster = Cluster::up(dir, wish, &programs, &mut say).await?;
-        cluster.until_ready(timeout, &mut say).await.map(|()| cluster)
+        let cluster = Cluster::up(dir, options, &programs, &mut on_progress).await?;
+        cluster.until_ready(timeout, &mut on_progress).await.map(|()| cluster)
     };
     let cluster =
         up.await.context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
@@ -254,10 +259,10 @@ async fn bring_up(dir: &Path, wish: &Wish, timeout: Duration, out: &mut Out) -> 
     Ok(())
 }
 
-fn take_down(dir: &Path, keep_data: bool, out: &mut Out) -> Result<()> {
-    let mut waiting = Waiting::new(out);
-    let leave = if keep_data { Leave::Data } else { Leave::Nothing };
-    dray_local::take_down(dir, leave, &mut |text| waiting.say(out, format!("removing {text}")))
+fn take_down(dir: &Path, keep_data: bool, out: &mut Printer) -> Result<()> {
+    let mut waiting = Spinner::new(out);
+    let leave = if keep_data { Retain::Data } else { Retain::Nothing };
+    dray_local::tear_down(dir, leave, &mut |text| waiting.set_message(out, format!("removing {text}")))
         .context("failed to fully remove the local cluster; run `clusterctl local down` again")
 }
 
@@ -275,7 +280,7 @@ fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
 }
 
 /// Opens the local cluster in `dir`, failing if there is none.
-fn existing(dir: &Path) -> Result<Cluster> {
+fn open_existing(dir: &Path) -> Result<Cluster> {
     let missing =
         || format!("no local cluster found in {}; run `clusterctl local up` to start one", dir.display());
     Cluster::open(dir)?.with_context(missing)
@@ -295,9 +300,9 @@ fn require_root() -> Result<()> {
 }
 
 impl UpArgs {
-    fn wish(&self) -> Wish {
+    fn cluster_options(&self) -> UpOptions {
         let given = |list: &Vec<_>| (!list.is_empty()).then(|| list.clone());
-        Wish {
+        UpOptions {
             schedulers: self.schedulers,
             nodes: self.nodes,
             hollow: self.hollow,
@@ -344,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_understood() {
+    fn parses_signals_labels_and_timings() {
         for (text, want) in [
             ("KILL", Some(Signal::SIGKILL)),
             ("sigterm", Some(Signal::SIGTERM)),

@@ -2,16 +2,16 @@
 
 mod lines;
 
-use crate::client::{ATTEMPT, Client, Patience};
-use crate::error::{CallError, Usage};
-use crate::object::{self, Kind, Object, bare};
+use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
+use crate::error::{CallError, UsageError};
+use crate::object::{self, Object, ObjectKind, bare_name};
 use crate::output::text::rfc3339;
-use crate::output::{Out, is_terminal};
+use crate::output::{Printer, is_terminal};
 use dray_model::ids::TaskId;
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, TaskPhase};
 use futures::{StreamExt, TryStreamExt, stream};
-use lines::Lines;
+use lines::LineAssembler;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 
 /// Delay before reopening a log stream that has closed.
-const PAUSE: Duration = Duration::from_millis(300);
+const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -97,30 +97,30 @@ impl Args {
 }
 
 /// Runs `clusterctl logs`. The container's stderr is written to stderr.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let out = RefCell::new(out);
     let tasks = match &args.task {
-        Some(name) => tasks_named(client, &bare(Kind::Task, name)?).await?,
-        None => labelled(client, args.selector.as_deref().unwrap_or_default()).await?,
+        Some(name) => tasks_named(client, &bare_name(ObjectKind::Task, name)?).await?,
+        None => tasks_by_selector(client, args.selector.as_deref().unwrap_or_default()).await?,
     };
     if let ([task], Some(_)) = (&tasks[..], &args.task) {
-        Reading::new(args, task.clone(), client, &out).run().await?;
+        LogPrinter::new(args, task.clone(), client, &out).run().await?;
         return Ok(ExitCode::SUCCESS);
     }
     // Without `--follow`, print the logs one after another instead of interleaving them.
-    let at_once = if args.follow { tasks.len() } else { 1 };
+    let concurrency = if args.follow { tasks.len() } else { 1 };
     let logs = tasks.into_iter().map(|name| {
         let prefix = format!("[{name}] ");
-        Reading { prefix, ..Reading::new(args, name, client, &out) }.run_or_say_why()
+        LogPrinter { prefix, ..LogPrinter::new(args, name, client, &out) }.run_or_warn()
     });
-    let all_read = stream::iter(logs).buffered(at_once).try_fold(true, async |all, read| Ok(all && read));
+    let all_read = stream::iter(logs).buffered(concurrency).try_fold(true, async |all, read| Ok(all && read));
     Ok(if all_read.await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn labelled(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
-    let tasks = object::list(client, Kind::Task, selector).await?;
+async fn tasks_by_selector(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
+    let tasks = object::list(client, ObjectKind::Task, selector).await?;
     if tasks.is_empty() {
-        return Err(Usage(format!("no tasks match the selector {selector}")).into());
+        return Err(UsageError(format!("no tasks match the selector {selector}")).into());
     }
     Ok(tasks.iter().map(|task| task.name()).collect())
 }
@@ -131,7 +131,7 @@ async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>>
         return Ok(vec![name.to_owned()]);
     }
     // Fails with "not found" if the workload doesn't exist.
-    object::get(client, Kind::Workload, name).await?;
+    object::get(client, ObjectKind::Workload, name).await?;
     let theirs: Vec<String> = object::tasks_of(client, name).await?.into_iter().map(|task| task.id).collect();
     anyhow::ensure!(
         !theirs.is_empty(),
@@ -141,22 +141,27 @@ async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>>
 }
 
 /// Streams the log of one task to the output.
-struct Reading<'a> {
+struct LogPrinter<'a> {
     args: &'a Args,
     client: &'a Client,
-    out: &'a RefCell<&'a mut Out>,
+    out: &'a RefCell<&'a mut Printer>,
     /// Printed before each line.
     prefix: String,
     /// The request for the next lines.
     request: LogsRequest,
     /// Reassembles complete lines when a prefix or timestamp must be added.
-    lines: Lines,
+    lines: LineAssembler,
     /// The streams whose last output was an incomplete line.
-    unended: BTreeSet<Stream>,
+    mid_line: BTreeSet<Stream>,
 }
 
-impl<'a> Reading<'a> {
-    fn new(args: &'a Args, task: String, client: &'a Client, out: &'a RefCell<&'a mut Out>) -> Reading<'a> {
+impl<'a> LogPrinter<'a> {
+    fn new(
+        args: &'a Args,
+        task: String,
+        client: &'a Client,
+        out: &'a RefCell<&'a mut Printer>,
+    ) -> LogPrinter<'a> {
         let request = LogsRequest {
             task,
             container: args.container.clone().unwrap_or_default(),
@@ -166,19 +171,19 @@ impl<'a> Reading<'a> {
             since_ms: args.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             after: None,
         };
-        Reading {
+        LogPrinter {
             args,
             client,
             out,
             prefix: String::new(),
             request,
-            lines: Lines::default(),
-            unended: BTreeSet::new(),
+            lines: LineAssembler::default(),
+            mid_line: BTreeSet::new(),
         }
     }
 
     /// Prints the log, or a warning if it can't be fetched. Returns whether it was fetched.
-    async fn run_or_say_why(self) -> anyhow::Result<bool> {
+    async fn run_or_warn(self) -> anyhow::Result<bool> {
         let (out, task) = (self.out, self.request.task.clone());
         match self.run().await {
             Err(error) if error.is::<CallError>() => {
@@ -191,32 +196,34 @@ impl<'a> Reading<'a> {
 
     async fn run(mut self) -> anyhow::Result<()> {
         let copied = self.copy_all().await;
-        std::mem::take(&mut self.lines).rest().try_for_each(|line| self.print_line(&line))?;
+        std::mem::take(&mut self.lines).finish().try_for_each(|line| self.print_line(&line))?;
         // Add a newline so that the shell prompt starts on its own line.
-        if let Some(stream) = self.unended.into_iter().find(|stream| is_terminal(*stream)) {
+        if let Some(stream) = self.mid_line.into_iter().find(|stream| is_terminal(*stream)) {
             self.out.borrow_mut().log(stream, b"\n")?;
         }
         copied
     }
 
     async fn copy_all(&mut self) -> anyhow::Result<()> {
-        let mut waiting = Waiting::default();
-        let mut patience = Patience::Short;
+        let mut waiting = WaitNotice::default();
+        let mut retry = RetryPolicy::FailFast;
         loop {
             let open = async |channel| TasksClient::new(channel).logs(self.request.clone()).await;
-            match self.client.call_with(patience, Some(ATTEMPT), open).await {
+            match self.client.call_with(retry, Some(ATTEMPT_TIMEOUT), open).await {
                 Ok(stream) => self.copy(stream).await?,
                 // The task may be migrating between nodes.
-                Err(error @ CallError::Refused(_)) if self.args.follow && patience == Patience::Long => {
-                    waiting.say(&mut self.out.borrow_mut(), &error.to_string());
+                Err(error @ CallError::Refused(_))
+                    if self.args.follow && retry == RetryPolicy::UntilTimeout =>
+                {
+                    waiting.show(&mut self.out.borrow_mut(), &error.to_string());
                 }
                 Err(error) => return Err(error.into()),
             }
-            if !self.args.follow || ended(self.client, &self.request.task).await? {
+            if !self.args.follow || is_terminated(self.client, &self.request.task).await? {
                 return Ok(());
             }
-            patience = Patience::Long;
-            tokio::time::sleep(PAUSE).await;
+            retry = RetryPolicy::UntilTimeout;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -226,7 +233,7 @@ impl<'a> Reading<'a> {
             let response = match stream.message().await {
                 Ok(Some(response)) => response,
                 Ok(None) => return Ok(()),
-                Err(status) if self.args.follow && Client::may_try_again(&status) => return Ok(()),
+                Err(status) if self.args.follow && Client::is_retryable(&status) => return Ok(()),
                 Err(status) => return Err(CallError::Refused(status.into()).into()),
             };
             response.lines.iter().try_for_each(|line| self.print(line))?;
@@ -241,9 +248,9 @@ impl<'a> Reading<'a> {
             return self.lines.add(piece).map_or(Ok(()), |line| self.print_line(&line));
         }
         if piece.text.ends_with(b"\n") {
-            self.unended.remove(&piece.stream());
+            self.mid_line.remove(&piece.stream());
         } else {
-            self.unended.insert(piece.stream());
+            self.mid_line.insert(piece.stream());
         }
         self.out.borrow_mut().log(piece.stream(), &piece.text)
     }
@@ -265,18 +272,18 @@ pub(super) async fn read(
     let open = async |channel| TasksClient::new(channel).logs(request.clone()).await;
     let mut stream = client.call(open).await?;
     let broken = |status: Status| CallError::Refused(status.into());
-    let mut lines = Lines::default();
+    let mut lines = LineAssembler::default();
     while let Some(response) = stream.message().await.map_err(broken)? {
         response.lines.iter().filter_map(|piece| lines.add(piece)).for_each(&mut *each);
     }
-    lines.rest().for_each(each);
+    lines.finish().for_each(each);
     Ok(())
 }
 
 /// Whether a task has exited, stopped or been deleted, so that its log is complete.
-async fn ended(client: &Client, task: &str) -> Result<bool, CallError> {
+async fn is_terminated(client: &Client, task: &str) -> Result<bool, CallError> {
     let has_ended = |task: &Task| matches!(task.phase(), TaskPhase::Exited | TaskPhase::Stopped);
-    match object::get(client, Kind::Task, task).await {
+    match object::get(client, ObjectKind::Task, task).await {
         Ok(found) => Ok(matches!(found, Object::Task(task) if has_ended(&task))),
         Err(error) if error.code() == Some(Code::NotFound) => Ok(true),
         Err(error) => Err(error),
@@ -285,10 +292,10 @@ async fn ended(client: &Client, task: &str) -> Result<bool, CallError> {
 
 /// Prints why the log is unavailable, suppressing repeats of the same reason.
 #[derive(Debug, Default)]
-struct Waiting(String);
+struct WaitNotice(String);
 
-impl Waiting {
-    fn say(&mut self, out: &mut Out, why: &str) {
+impl WaitNotice {
+    fn show(&mut self, out: &mut Printer, why: &str) {
         if self.0 != why {
             out.note(format_args!("waiting: {why}"));
             self.0 = why.to_owned();

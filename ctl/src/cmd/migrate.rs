@@ -1,20 +1,20 @@
 //! `migrate` and `cancel`: start and cancel live migrations of running tasks.
 
 mod aborted;
-mod begin;
+mod dry_run;
 pub(super) mod follow;
-mod rehearse;
+mod start;
 
-use super::{INTERRUPTED, request_id, style};
+use super::{EXIT_INTERRUPTED, request_id, style};
 use crate::client::Client;
-use crate::error::{CallError, Refusal, Usage};
-use crate::object::{self, Kind, Object, bare};
-use crate::output::{Format, Out};
+use crate::error::{CallError, Refusal, UsageError};
+use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
 use clap::ValueEnum;
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_model::validate::{BANDWIDTH_MIN, Violation};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::details;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{self as wire, CancelMigrationRequest, Migration, MigrationPolicy};
@@ -75,7 +75,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     group: bool,
     #[command(flatten)]
-    terms: TermsArgs,
+    params: MigrationParamsArgs,
     #[command(flatten)]
     wait: WaitFlags,
     /// Check for blockers and estimate the freeze time without migrating
@@ -88,21 +88,21 @@ pub(crate) struct Args {
 
 /// The flags that override a workload's `migration` settings.
 #[derive(Debug, clap::Args)]
-struct TermsArgs {
+struct MigrationParamsArgs {
     /// Memory transfer mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
     /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is below this
-    #[arg(long, value_name = "DURATION", value_parser = some_time)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     downtime_budget: Option<Duration>,
     /// Maximum time to spend copying before the freeze, such as 30s or 10m
-    #[arg(long, value_name = "DURATION", value_parser = some_time)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     copy_timeout: Option<Duration>,
     /// Action to take when --copy-timeout expires
     #[arg(long, value_enum)]
     on_timeout: Option<OnTimeout>,
     /// Bandwidth limit in bytes per second while the task is running, such as 50Mi
-    #[arg(long, value_name = "BYTES", value_parser = some_bandwidth)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_bandwidth)]
     bandwidth: Option<MemoryBytes>,
     /// What to verify on the target node before the migration commits
     #[arg(long, value_enum)]
@@ -120,12 +120,12 @@ enum Verification {
 
 /// Parses a duration of at least 1 ms. Zero is rejected because in a request it means "use the workload's
 /// setting".
-fn some_time(text: &str) -> Result<Duration, String> {
+fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if time.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
 }
 
-fn some_bandwidth(text: &str) -> Result<MemoryBytes, String> {
+fn parse_bandwidth(text: &str) -> Result<MemoryBytes, String> {
     let bandwidth: MemoryBytes = text.parse().map_err(|error: QuantityError| error.to_string())?;
     if bandwidth.0 < BANDWIDTH_MIN { Err("must be at least 1Mi".into()) } else { Ok(bandwidth) }
 }
@@ -153,7 +153,7 @@ enum OnTimeout {
     Postcopy,
 }
 
-impl TermsArgs {
+impl MigrationParamsArgs {
     fn policy(&self) -> MigrationPolicy {
         let millis = |time: Option<Duration>| {
             time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
@@ -186,19 +186,19 @@ impl TermsArgs {
 }
 
 /// Rewrites the field names in a validation error to the flags that set them.
-fn by_flag(error: CallError) -> CallError {
+fn with_flag_names(error: CallError) -> CallError {
     let CallError::Refused(Refusal(status)) = &error else { return error };
     let named = details(status).violations.into_iter();
     let violations: Vec<_> =
-        named.map(|v| Violation { field: flag(&v.field).to_owned(), problem: v.problem }).collect();
+        named.map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem }).collect();
     if violations.is_empty() {
         error
     } else {
-        CallError::Refused(Status::from(Invalid { violations }).into())
+        CallError::Refused(Status::from(ValidationError { violations }).into())
     }
 }
 
-fn flag(field: &str) -> &str {
+fn flag_for_field(field: &str) -> &str {
     match field {
         "policy.mode" => "--mode",
         "policy.downtimeBudget" => "--downtime-budget",
@@ -225,30 +225,30 @@ pub(crate) struct CancelArgs {
 }
 
 /// Runs `clusterctl migrate`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let target = bare(Kind::Node, &args.to)?;
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let target = bare_name(ObjectKind::Node, &args.to)?;
     let tasks = tasks(args, &target, client).await?;
     if tasks.is_empty() {
         out.note(format_args!("all selected tasks are already running on {target}"));
         return show(args, Vec::new(), out);
     }
     if args.dry_run {
-        return rehearse::run(args, &tasks, &target, client, out).await;
+        return dry_run::run(args, &tasks, &target, client, out).await;
     }
-    let begun = begin::begin(args, &tasks, &target, client).await?;
-    begun.warn(out);
-    let all_begun = begun.refused.is_empty();
-    let ended = follow_or_show(args, begun.migrations, client, out).await?;
-    Ok(if all_begun { ended } else { ExitCode::FAILURE })
+    let started = start::start_migrations(args, &tasks, &target, client).await?;
+    started.warn(out);
+    let all_started = started.refused.is_empty();
+    let ended = follow_or_show(args, started.migrations, client, out).await?;
+    Ok(if all_started { ended } else { ExitCode::FAILURE })
 }
 
 async fn follow_or_show(
     args: &Args,
     migrations: Vec<Migration>,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let quiet = !args.output.is_for_people();
+    let quiet = !args.output.is_human_readable();
     let follows = args.wait.is_enabled() && !migrations.is_empty();
     if quiet && !follows {
         return show(args, migrations, out);
@@ -256,7 +256,7 @@ async fn follow_or_show(
     if !quiet {
         for migration in &migrations {
             let begun = if args.wait.is_enabled() { "" } else { " started" };
-            out.line(format_args!("migration/{}{begun}: {}", migration.name, path(migration)))?;
+            out.line(format_args!("migration/{}{begun}: {}", migration.name, format_route(migration)))?;
         }
     }
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
@@ -267,20 +267,20 @@ async fn follow(
     args: &Args,
     begun: &[Migration],
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let Some(ended) = follow::until_ended(begun, client, out).await? else {
-        return Ok(ExitCode::from(INTERRUPTED));
+    let Some(ended) = follow::wait_until_finished(begun, client, out).await? else {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let code = follow::exit_code(&ended);
     match args.output {
-        Format::Table | Format::Wide => follow::sum_up(client, &ended, args.output, out).await?,
+        Format::Table | Format::Wide => follow::print_summaries(client, &ended, args.output, out).await?,
         Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
     }
     Ok(code)
 }
 
-fn show(args: &Args, migrations: Vec<Migration>, out: &mut Out) -> anyhow::Result<ExitCode> {
+fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let objects: Vec<Object> = migrations.into_iter().map(Object::Migration).collect();
     out.objects(&objects, style(args.output), objects.len() == 1)?;
     Ok(ExitCode::SUCCESS)
@@ -290,27 +290,37 @@ fn show(args: &Args, migrations: Vec<Migration>, out: &mut Out) -> anyhow::Resul
 /// the target.
 async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
-        return Ok(args.tasks.iter().map(|task| bare(Kind::Task, task)).collect::<Result<_, _>>()?);
+        return Ok(args
+            .tasks
+            .iter()
+            .map(|task| bare_name(ObjectKind::Task, task))
+            .collect::<Result<_, _>>()?);
     };
-    let mut running = object::list(client, Kind::Task, selector).await?;
+    let mut running = object::list(client, ObjectKind::Task, selector).await?;
     running.retain(|object| matches!(object, Object::Task(task) if task.phase() == wire::TaskPhase::Running));
     if running.is_empty() {
-        return Err(Usage(format!("no running tasks match the selector {selector}")).into());
+        return Err(UsageError(format!("no running tasks match the selector {selector}")).into());
     }
     let elsewhere = |object: &Object| matches!(object, Object::Task(task) if task.node != target);
     Ok(running.iter().filter(|object| elsewhere(object)).map(|object| object.name()).collect())
 }
 
 /// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
-fn path(migration: &Migration) -> String {
+fn format_route(migration: &Migration) -> String {
     let group = if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
     format!("{} from {} to {}{group}", migration.task, migration.source, migration.target)
 }
 
 /// Runs `clusterctl cancel`.
-pub(crate) async fn cancel(args: &CancelArgs, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let request =
-        CancelMigrationRequest { name: bare(Kind::Migration, &args.migration)?, request_id: request_id() };
+pub(crate) async fn cancel(
+    args: &CancelArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let request = CancelMigrationRequest {
+        name: bare_name(ObjectKind::Migration, &args.migration)?,
+        request_id: request_id(),
+    };
     let cancel = async |channel| MigrationsClient::new(channel).cancel(request.clone()).await;
     let migration = client.call(cancel).await?;
     out.line(format_args!(

@@ -1,11 +1,11 @@
 //! `pause` and `unpause`: freeze and thaw all processes of tasks.
 
-use super::wait::until;
+use super::wait::wait_for_tasks;
 use super::{request_id, style};
 use crate::client::Client;
-use crate::object::{Kind, Object, bare};
-use crate::output::{Format, Out};
-use crate::wait::within;
+use crate::object::{Object, ObjectKind, bare_name};
+use crate::output::{Format, Printer};
+use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{PauseTaskRequest, Task};
@@ -37,37 +37,42 @@ pub(crate) async fn run(
     args: &Args,
     paused: bool,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        let task = set(client, &bare(Kind::Task, name)?, paused, out).await?;
-        if args.output.is_for_people() {
+        let task = set_paused(client, &bare_name(ObjectKind::Task, name)?, paused, out).await?;
+        if args.output.is_human_readable() {
             out.line(format_args!("task/{} {}", task.id, if paused { "paused" } else { "unpaused" }))?;
         }
         tasks.push(Object::Task(task));
     }
-    if !args.output.is_for_people() {
+    if !args.output.is_human_readable() {
         out.objects(&tasks, style(args.output), tasks.len() == 1)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Pauses or unpauses a task, and waits until its node has applied the change.
-pub(super) async fn set(client: &Client, name: &str, paused: bool, out: &mut Out) -> anyhow::Result<Task> {
+pub(super) async fn set_paused(
+    client: &Client,
+    name: &str,
+    paused: bool,
+    out: &mut Printer,
+) -> anyhow::Result<Task> {
     let request =
         PauseTaskRequest { name: name.into(), paused, request_id: request_id(), validate_only: false };
     let task = client.call(async |channel| TasksClient::new(channel).pause(request.clone()).await).await?;
     let judge = |_: &Task, now: Option<&Task>| {
         let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
         ensure!(
-            now.pause_wanted == paused,
+            now.pause_requested == paused,
             "task {name} has exited, or was paused or unpaused by another request"
         );
         Ok((now.paused == paused).then(|| now.clone()))
     };
-    let mut done = within(client, "waiting for the task's node", out, async |out| {
-        until(client, &[task], judge, out).await
+    let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
+        wait_for_tasks(client, &[task], judge, out).await
     })
     .await?;
     done.pop().context("the watch returned no task")

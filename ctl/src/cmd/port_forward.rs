@@ -1,10 +1,10 @@
 //! `port-forward`: forwards local ports to a task or workload.
 
 use crate::client::Client;
-use crate::error::Usage;
-use crate::object::{self, Kind, Target};
-use crate::output::Out;
-use crate::stream::forward::Line;
+use crate::error::UsageError;
+use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::stream::forward::Tunnel;
 use anyhow::Context as _;
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     target: String,
     /// Ports to forward, as PORT or LOCAL:PORT
     #[arg(required = true, value_name = "PORT")]
-    ports: Vec<Pair>,
+    ports: Vec<PortMapping>,
     /// Local address to listen on
     #[arg(long, default_value = "127.0.0.1")]
     address: IpAddr,
@@ -44,50 +44,53 @@ pub(crate) struct Args {
 
 /// A local port and the task port that it is forwarded to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Pair {
-    here: u16,
-    there: u16,
+struct PortMapping {
+    local: u16,
+    remote: u16,
 }
 
-impl FromStr for Pair {
+impl FromStr for PortMapping {
     type Err = String;
-    fn from_str(text: &str) -> Result<Pair, String> {
+    fn from_str(text: &str) -> Result<PortMapping, String> {
         let port = |text: &str| match text.parse() {
-            Ok(0) | Err(_) => Err(format!("invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535")),
+            Ok(0) | Err(_) => {
+                Err(format!("invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535"))
+            }
             Ok(port) => Ok(port),
         };
-        let (here, there) = text.split_once(':').unwrap_or((text, text));
-        Ok(Pair { here: port(here)?, there: port(there)? })
+        let (local, remote) = text.split_once(':').unwrap_or((text, text));
+        Ok(PortMapping { local: port(local)?, remote: port(remote)? })
     }
 }
 
 /// Strips the optional kind prefix from a target, returning the task or workload name.
-fn named(target: &str) -> anyhow::Result<String> {
-    let Target { kind, names } = Target::parse_of(Kind::Workload, &[target.to_owned()])?;
+fn target_name(target: &str) -> anyhow::Result<String> {
+    let ObjectSelection { kind, names } =
+        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[target.to_owned()])?;
     match (kind, names.into_iter().next()) {
-        (Kind::Workload | Kind::Task, Some(name)) => Ok(name),
-        _ => Err(Usage(format!("invalid target {target:?}: must be a task or workload")).into()),
+        (ObjectKind::Workload | ObjectKind::Task, Some(name)) => Ok(name),
+        _ => Err(UsageError(format!("invalid target {target:?}: must be a task or workload")).into()),
     }
 }
 
 /// Runs `clusterctl port-forward` until Ctrl-C.
-pub(crate) async fn run(args: &Args, client: Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let (to, client) = (named(&args.target)?, Rc::new(client));
-    check(&client, &to).await?;
+pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let (to, client) = (target_name(&args.target)?, Rc::new(client));
+    check_target_exists(&client, &to).await?;
     let connections = LocalSet::new();
     for pair in &args.ports {
-        let listener = TcpListener::bind((args.address, pair.here)).await;
+        let listener = TcpListener::bind((args.address, pair.local)).await;
         let in_use = || {
-            let Pair { here, there } = pair;
+            let PortMapping { local, remote } = pair;
             format!(
-                "failed to listen on port {here} of {}; try another local port, such as {}:{there}",
+                "failed to listen on port {local} of {}; try another local port, such as {}:{remote}",
                 args.address,
-                here ^ 1
+                local ^ 1
             )
         };
         let listener = listener.with_context(in_use)?;
-        out.line(format!("Forwarding from {}:{} -> {to}:{}", args.address, pair.here, pair.there))?;
-        connections.spawn_local(serve(listener, client.clone(), to.clone(), pair.there));
+        out.line(format!("Forwarding from {}:{} -> {to}:{}", args.address, pair.local, pair.remote))?;
+        connections.spawn_local(serve(listener, client.clone(), to.clone(), pair.remote));
     }
     // Exiting the process closes all connections.
     connections.run_until(tokio::signal::ctrl_c()).await?;
@@ -95,8 +98,8 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Out) -> anyhow::R
 }
 
 /// Checks that the target exists, so that a typo fails at startup rather than on the first connection.
-async fn check(client: &Client, to: &str) -> anyhow::Result<()> {
-    for kind in [Kind::Workload, Kind::Task] {
+async fn check_target_exists(client: &Client, to: &str) -> anyhow::Result<()> {
+    for kind in [ObjectKind::Workload, ObjectKind::Task] {
         match object::get(client, kind, to).await {
             Ok(_) => return Ok(()),
             // The name doesn't exist, or isn't valid, for this kind.
@@ -111,9 +114,11 @@ async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16)
     while let Ok((stream, _)) = listener.accept().await {
         let (client, to) = (client.clone(), to.clone());
         spawn_local(async move {
-            match Line::open(&client, &to, port).await {
-                Ok(line) => line.join(stream).await,
-                Err(error) => eprintln!("failed to connect to port {port} of {to}: {:#}", anyhow::Error::from(error)),
+            match Tunnel::open(&client, &to, port).await {
+                Ok(line) => line.relay(stream).await,
+                Err(error) => {
+                    eprintln!("failed to connect to port {port} of {to}: {:#}", anyhow::Error::from(error))
+                }
             }
         });
     }
@@ -124,8 +129,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_here_and_there() {
-        let pair = |text: &str| text.parse::<Pair>().map(|pair| (pair.here, pair.there));
+    fn parses_port_mappings() {
+        let pair = |text: &str| text.parse::<PortMapping>().map(|pair| (pair.local, pair.remote));
         assert_eq!((pair("80"), pair("8080:80")), (Ok((80, 80)), Ok((8080, 80))));
         for wrong in ["", "0", "80:", ":80", "70000", "a:b", "1:2:3"] {
             assert!(pair(wrong).is_err(), "{wrong}");

@@ -1,8 +1,8 @@
 //! `proxy`: a SOCKS5 server (RFC 1928) through which local applications reach tasks and workloads by name.
 
 use crate::client::Client;
-use crate::output::Out;
-use crate::stream::forward::Line;
+use crate::output::Printer;
+use crate::stream::forward::Tunnel;
 use anyhow::{Context as _, bail};
 use fast_socks5::server::Socks5ServerProtocol;
 use fast_socks5::util::target_addr::TargetAddr;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl proxy` until Ctrl-C.
-pub(crate) async fn run(args: &Args, client: Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {}", args.port))?;
     out.line(format!("Proxying to tasks and workloads on socks5h://localhost:{}", args.port))?;
@@ -65,10 +65,10 @@ async fn serve(client: &Client, stream: TcpStream) -> anyhow::Result<()> {
         TargetAddr::Domain(name, port) => (name.trim_end_matches('.').to_owned(), port),
         TargetAddr::Ip(address) => (address.ip().to_string(), address.port()),
     };
-    match Line::open(client, &name, port).await {
+    match Tunnel::open(client, &name, port).await {
         Ok(line) => {
             let stream = proto.reply_success(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))).await?;
-            line.join(stream).await;
+            line.relay(stream).await;
             Ok(())
         }
         Err(error) => {

@@ -2,10 +2,10 @@
 //! blocked.
 
 use super::migrate::follow;
-use super::{INTERRUPTED, request_id};
+use super::{EXIT_INTERRUPTED, request_id};
 use crate::client::Client;
 use crate::output::text::count;
-use crate::output::{Format, Out, table};
+use crate::output::{Format, Printer, table};
 use crate::render::view::RebalanceView;
 use crate::wait::WaitFlags;
 use dray_proto::v1::balancer_client::BalancerClient;
@@ -41,7 +41,7 @@ Ctrl-C only stops waiting; the migrations continue.";
 pub(crate) struct Args {
     /// Maximum number of migrations to start, from 1 to 100
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
-    moves: u32,
+    max_migrations: u32,
     #[command(flatten)]
     wait: WaitFlags,
     /// Show the planned migrations without starting them
@@ -53,21 +53,24 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl rebalance`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let request =
-        RebalanceRequest { moves_max: args.moves, request_id: request_id(), validate_only: args.dry_run };
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let request = RebalanceRequest {
+        max_migrations: args.max_migrations,
+        request_id: request_id(),
+        validate_only: args.dry_run,
+    };
     let rebalance = async |channel| BalancerClient::new(channel).rebalance(request.clone()).await;
     let mut plan = client.call(rebalance).await?;
-    if args.output.is_for_people() {
+    if args.output.is_human_readable() {
         show(out, args, &plan)?;
     }
     let mut code = ExitCode::SUCCESS;
     if args.wait.is_enabled() && !args.dry_run && !plan.migrations.is_empty() {
-        let Some(ended) = follow::until_ended(&plan.migrations, client, out).await? else {
-            return Ok(ExitCode::from(INTERRUPTED));
+        let Some(ended) = follow::wait_until_finished(&plan.migrations, client, out).await? else {
+            return Ok(ExitCode::from(EXIT_INTERRUPTED));
         };
-        if args.output.is_for_people() {
-            follow::sum_up(client, &ended, args.output, out).await?;
+        if args.output.is_human_readable() {
+            follow::print_summaries(client, &ended, args.output, out).await?;
         }
         code = follow::exit_code(&ended);
         plan.migrations = ended;
@@ -82,14 +85,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(code)
 }
 
-fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
-    let moves = plan.migrations.iter().map(|m| {
+fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
+    let rows = plan.migrations.iter().map(|m| {
         let name = if args.dry_run { String::new() } else { format!(" ({})", m.name) };
         let planned = plan.plans.get(&m.task).cloned().unwrap_or_default();
         let freeze = format!("frozen for about {} ms", planned.expected_freeze_ms);
         [m.task.clone(), format!("{} to {}{name}, {freeze}", m.source, m.target), planned.reason]
     });
-    if let Some(table) = table::plan(moves, &plan.blocked) {
+    if let Some(table) = table::plan(rows, &plan.blocked) {
         out.bytes(table.as_bytes())?;
         out.line("")?;
     }
@@ -113,7 +116,7 @@ fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<
             "\nno migrations planned: {} would benefit but cannot be migrated (listed above)",
             count(blocked, "task")
         ))?,
-        (planned, _) if planned == args.moves as usize => {
+        (planned, _) if planned == args.max_migrations as usize => {
             out.note(format_args!(
                 "reached the limit of --max-migrations {planned}; more tasks may benefit from migration"
             ));

@@ -2,9 +2,9 @@
 
 mod docker;
 
-use crate::client::{Client, Patience};
-use crate::error::Usage;
-use crate::output::{Format, Out, table};
+use crate::client::{Client, RetryPolicy};
+use crate::error::UsageError;
+use crate::output::{Format, Printer, table};
 use anyhow::Context;
 use clap::Subcommand;
 use dray_model::image::{DOCKER_HUB, registry_name};
@@ -59,7 +59,7 @@ pub(crate) struct Args {
 enum Command {
     /// Log in to a registry or change its settings
     #[command(after_help = LOGIN_EXAMPLES)]
-    Login(Login),
+    Login(LoginArgs),
     /// List configured registries
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
     List {
@@ -80,7 +80,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct Login {
+struct LoginArgs {
     /// Registry host, or `default` to set the fallback proxy, CA certificates and signing keys for all
     /// registries
     #[arg(value_name = "HOST[:PORT]", default_value = DOCKER_HUB)]
@@ -115,23 +115,24 @@ struct Login {
 }
 
 /// Runs a `clusterctl registry` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Login(args) => login(args, client, out).await?,
         Command::List { output } => list(client, *output, out).await?,
         Command::Logout { host, all } => {
             let request = LogoutRequest { host: registry_name(host), all: *all };
-            let answer = client
+            let response = client
                 .call(async |channel| RegistriesClient::new(channel).logout(request.clone()).await)
                 .await?;
-            let rest = if answer.kept { "; other settings were kept (use --all to remove them)" } else { "" };
+            let rest =
+                if response.kept { "; other settings were kept (use --all to remove them)" } else { "" };
             out.line(format_args!("registry/{} logged out{rest}", request.host))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let host = registry_name(&args.host);
     let (username, password) = match &args.username {
         Some(username) => (username.clone(), password(args, out)?),
@@ -150,13 +151,15 @@ async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<(
         password,
     };
     if registry == (Registry { host: host.clone(), ..Registry::default() }) {
-        return Err(Usage("no settings specified; use --username or another flag".into()).into());
+        return Err(UsageError("no settings specified; use --username or another flag".into()).into());
     }
     let request = LoginRequest { registry: Some(registry), replace: args.replace };
     let send = async |channel| RegistriesClient::new(channel).login(request.clone()).await;
-    let answer =
-        client.call_with(Patience::Short, None, send).await.with_context(|| format!("failed to log in to {host}"))?;
-    if answer.unasked {
+    let response = client
+        .call_with(RetryPolicy::FailFast, None, send)
+        .await
+        .with_context(|| format!("failed to log in to {host}"))?;
+    if response.auth_not_required {
         out.warning(format_args!(
             "{host} did not request authentication, so the password was not verified; to remove it, run `clusterctl registry logout {host}`"
         ));
@@ -164,13 +167,17 @@ async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<(
     Ok(out.line(format_args!("registry/{host} {done}"))?)
 }
 
-fn password(args: &Login, out: &mut Out) -> anyhow::Result<String> {
+fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
     if args.password_stdin {
-        let text = std::io::read_to_string(std::io::stdin()).context("failed to read the password from stdin")?;
+        let text =
+            std::io::read_to_string(std::io::stdin()).context("failed to read the password from stdin")?;
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Usage("cannot prompt for a password without a terminal; use --password-stdin".into()).into());
+        return Err(UsageError(
+            "cannot prompt for a password without a terminal; use --password-stdin".into(),
+        )
+        .into());
     }
     out.error_bytes(b"Password: ")?;
     let password = crate::terminal::read_hidden();
@@ -181,7 +188,8 @@ fn password(args: &Login, out: &mut Out) -> anyhow::Result<String> {
 /// Reads and concatenates PEM files of certificates or public keys. Rejects private keys.
 fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
     let read = |file: &PathBuf| {
-        let text = std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
+        let text =
+            std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
         anyhow::ensure!(text.contains("-----BEGIN "), "{} is not a PEM file", file.display());
         anyhow::ensure!(
             !text.contains("PRIVATE KEY"),
@@ -193,7 +201,7 @@ fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
     files.iter().map(read).collect()
 }
 
-async fn list(client: &Client, format: Format, out: &mut Out) -> anyhow::Result<()> {
+async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     let ask = async |channel| RegistriesClient::new(channel).list(ListRegistriesRequest {}).await;
     let all = client.call(ask).await?.registries;
     let items = json!({ "items": all.iter().map(view).collect::<Vec<_>>() });

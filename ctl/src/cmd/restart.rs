@@ -2,10 +2,10 @@
 
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
-use crate::object::{self, Kind, Object};
-use crate::output::Out;
+use crate::object::{self, Object, ObjectKind};
+use crate::output::Printer;
 use crate::wait::WaitFlags;
-use crate::wait::{Wanted, until_ready};
+use crate::wait::{WaitGoal, wait_until_ready};
 use dray_model::image::PullPolicy;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, RestartWorkloadRequest};
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl restart`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "restarted")? {
         if !args.dry_run {
@@ -49,23 +49,25 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             validate_only: args.dry_run,
         };
         let restart = async |channel| WorkloadsClient::new(channel).restart(request.clone()).await;
-        wanted.push(Wanted::of(&client.call(restart).await?));
+        wanted.push(WaitGoal::for_workload(&client.call(restart).await?));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;
     }
     if args.wait.is_enabled() && !args.dry_run {
-        until_ready(client, wanted, out).await?;
+        wait_until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Pulls the images of the workload's containers that have `imagePullPolicy: always`.
-async fn pull(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<()> {
-    let Object::Workload(workload) = object::get(client, Kind::Workload, name).await? else { return Ok(()) };
+async fn pull(client: &Client, name: &str, out: &mut Printer) -> anyhow::Result<()> {
+    let Object::Workload(workload) = object::get(client, ObjectKind::Workload, name).await? else {
+        return Ok(());
+    };
     let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();
     for container in template.containers.iter().filter(|c| c.image_pull_policy() == wire::PullPolicy::Always)
     {
-        super::image::ensure(client, &container.image, PullPolicy::Always, out).await?;
+        super::image::ensure_image(client, &container.image, PullPolicy::Always, out).await?;
     }
     Ok(())
 }

@@ -3,15 +3,15 @@
 use super::{dry_suffix, request_id, restart, workloads};
 use crate::client::Client;
 use crate::error::CallError;
-use crate::object::{self, Kind, Object, is_job, runs};
-use crate::output::Out;
+use crate::object::{self, Object, ObjectKind, is_job, runs};
+use crate::output::Printer;
 use crate::output::table::plain;
 use crate::output::text::age;
-use crate::wait::{WaitFlags, Wanted, until_ready, why_failed};
+use crate::wait::{WaitFlags, WaitGoal, format_failure, wait_until_ready};
 use clap::Subcommand;
 use dray_linux::clock::unix_ms;
 use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{HoldUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
+use dray_proto::v1::{PauseUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
 use std::process::ExitCode;
 
 const STATUS_EXAMPLES: &str = "\
@@ -41,7 +41,7 @@ Examples:
 The rollback uses the image digest of that revision, even if the tag has changed since. Tasks that
 already run that revision are not restarted.";
 
-const HOLD_EXAMPLES: &str = "\
+const PAUSE_EXAMPLES: &str = "\
 Examples:
   # Stop replacing tasks
   clusterctl rollout pause web
@@ -71,17 +71,17 @@ enum Command {
     },
     /// Roll back to a previous revision
     #[command(after_help = UNDO_EXAMPLES)]
-    Undo(Undo),
+    Undo(UndoArgs),
     /// Replace all tasks of a workload by a rolling update, like `clusterctl restart`
     Restart(restart::Args),
     /// Pause a rollout
-    #[command(after_help = HOLD_EXAMPLES)]
+    #[command(after_help = PAUSE_EXAMPLES)]
     Pause {
         /// Workload name
         workload: String,
     },
     /// Resume a paused rollout
-    #[command(after_help = HOLD_EXAMPLES)]
+    #[command(after_help = PAUSE_EXAMPLES)]
     Resume {
         /// Workload name
         workload: String,
@@ -89,7 +89,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct Undo {
+struct UndoArgs {
     /// Workload name
     workload: String,
     /// Revision to roll back to (default: the latest one that differs from the current one and did not fail)
@@ -103,36 +103,36 @@ struct Undo {
 }
 
 /// Runs a `clusterctl rollout` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { workload } => {
             let found = find(client, workload).await?;
-            until_ready(client, vec![Wanted::last_asked_for(&found)], out).await?;
+            wait_until_ready(client, vec![WaitGoal::last_applied(&found)], out).await?;
         }
         Command::History { workload } => history(&find(client, workload).await?, out)?,
         Command::Restart(args) => return restart::run(args, client, out).await,
         Command::Undo(args) => undo(args, client, out).await?,
-        Command::Pause { workload } => hold(workload, true, client, out).await?,
-        Command::Resume { workload } => hold(workload, false, client, out).await?,
+        Command::Pause { workload } => set_paused(workload, true, client, out).await?,
+        Command::Resume { workload } => set_paused(workload, false, client, out).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Parses a single workload name. `done` is the past participle for the error message.
-fn name(word: &str, done: &str) -> anyhow::Result<String> {
-    Ok(workloads(&[word.to_owned()], done)?.remove(0))
+fn workload_name(arg: &str, done: &str) -> anyhow::Result<String> {
+    Ok(workloads(&[arg.to_owned()], done)?.remove(0))
 }
 
-async fn find(client: &Client, word: &str) -> anyhow::Result<Workload> {
-    match object::get(client, Kind::Workload, &name(word, "updated")?).await? {
+async fn find(client: &Client, arg: &str) -> anyhow::Result<Workload> {
+    match object::get(client, ObjectKind::Workload, &workload_name(arg, "updated")?).await? {
         Object::Workload(workload) => Ok(workload),
         other => anyhow::bail!("{} is not a workload", other.name()),
     }
 }
 
-async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
-        name: name(&args.workload, "rolled back")?,
+        name: workload_name(&args.workload, "rolled back")?,
         to: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
@@ -140,30 +140,30 @@ async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()>
     };
     let undo = async |channel| WorkloadsClient::new(channel).undo(request.clone()).await;
     let undone: Workload = client.call(undo).await?;
-    let like = undone.revisions.last().map_or(0, |revision| revision.like);
+    let like = undone.revisions.last().map_or(0, |revision| revision.copy_of);
     let (name, dry) = (&undone.name, dry_suffix(args.dry_run));
     out.line(format_args!(
         "workload/{name} rolling back to revision {like} (new revision {}){dry}",
         undone.revision
     ))?;
     if args.wait.is_enabled() && !args.dry_run {
-        until_ready(client, vec![Wanted::of(&undone)], out).await?;
+        wait_until_ready(client, vec![WaitGoal::for_workload(&undone)], out).await?;
     }
     Ok(())
 }
 
-async fn hold(word: &str, paused: bool, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let name = name(word, if paused { "paused" } else { "resumed" })?;
+async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let name = workload_name(arg, if paused { "paused" } else { "resumed" })?;
     let request =
-        HoldUpdateRequest { name: name.clone(), paused, request_id: request_id(), validate_only: false };
-    let hold = async |channel| WorkloadsClient::new(channel).hold_update(request.clone()).await;
+        PauseUpdateRequest { name: name.clone(), paused, request_id: request_id(), validate_only: false };
+    let hold = async |channel| WorkloadsClient::new(channel).pause_update(request.clone()).await;
     let held: Result<Workload, CallError> = client.call(hold).await;
     held?;
     out.line(format_args!("workload/{name} {}", if paused { "paused" } else { "resumed" }))?;
     Ok(())
 }
 
-fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
+fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     let now_ms = unix_ms();
     if is_job(workload) {
         out.bytes(runs(workload, now_ms).as_bytes())?;
@@ -179,13 +179,13 @@ fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
             age(known.created_ms, now_ms),
             known.image.clone(),
             origin(known),
-            result(workload, known),
+            revision_status(workload, known),
         ]
     };
     let rows = workload.revisions.iter().map(row).collect();
     out.bytes(plain(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows).as_bytes())?;
-    for failed in workload.revisions.iter().filter(|known| !known.last_words.is_empty()) {
-        out.line(format_args!("\nrevision {}: {}", failed.number, why_failed(failed)))?;
+    for failed in workload.revisions.iter().filter(|known| !known.last_logs.is_empty()) {
+        out.line(format_args!("\nrevision {}: {}", failed.number, format_failure(failed)))?;
     }
     Ok(())
 }
@@ -196,13 +196,13 @@ fn origin(revision: &Revision) -> String {
         RevisionOrigin::Unspecified => "unknown".into(),
         RevisionOrigin::Apply => "apply".into(),
         RevisionOrigin::Restart => "restart".into(),
-        RevisionOrigin::Undo => format!("undo to {}", revision.like),
-        RevisionOrigin::Rollback => format!("rollback to {}", revision.like),
+        RevisionOrigin::Undo => format!("undo to {}", revision.copy_of),
+        RevisionOrigin::Rollback => format!("rollback to {}", revision.copy_of),
     }
 }
 
 /// Describes the status of a revision.
-fn result(workload: &Workload, revision: &Revision) -> String {
+fn revision_status(workload: &Workload, revision: &Revision) -> String {
     match workload.rollout {
         _ if !revision.failed_task.is_empty() => {
             format!("failed: {}: {}", revision.failed_task, revision.failure)

@@ -6,14 +6,14 @@
 
 mod docker;
 
-use super::{INTERRUPTED, delete, exec, logs, request_id};
+use super::{EXIT_INTERRUPTED, delete, exec, logs, request_id};
 use crate::client::Client;
-use crate::error::Usage;
-use crate::object::{self, Kind, Object, Target, task_status};
-use crate::output::Out;
-use crate::output::progress::Waiting;
+use crate::error::UsageError;
+use crate::object::{self, Object, ObjectKind, ObjectSelection, task_status};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
 use crate::wait::unless_interrupted;
-use crate::watch::{Change, Watch};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_model::image::PullPolicy;
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
@@ -24,13 +24,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long a finished job is kept before it is deleted automatically.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+const FINISHED_JOB_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The container's main command when the user's command runs through `exec`.
-const WAIT: [&str; 2] = ["sleep", "infinity"];
+const IDLE_COMMAND: [&str; 2] = ["sleep", "infinity"];
 
 /// Exit code when the container can't be started, as in `docker run`.
-const NOT_RUN: u8 = 125;
+const EXIT_CANNOT_START: u8 = 125;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -72,7 +72,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     env_file: Vec<std::path::PathBuf>,
     /// Memory limit, such as 64Mi or 2Gi (Docker units such as 64m and 2g are also accepted)
-    #[arg(short, long, value_name = "SIZE", value_parser = docker::memory)]
+    #[arg(short, long, value_name = "SIZE", value_parser = docker::parse_memory)]
     memory: Option<MemoryBytes>,
     /// CPU limit, such as 500m or 2
     #[arg(long, value_name = "NUMBER")]
@@ -114,10 +114,10 @@ impl Args {
 }
 
 /// Runs `clusterctl run` and returns the container's exit code.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let name = args.name.clone().unwrap_or_else(|| name_after(&args.image));
-    if let Ok(Object::Workload(_)) = object::get(client, Kind::Workload, &name).await {
-        return Err(Usage(format!(
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let name = args.name.clone().unwrap_or_else(|| generate_name(&args.image));
+    if let Ok(Object::Workload(_)) = object::get(client, ObjectKind::Workload, &name).await {
+        return Err(UsageError(format!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
         ))
         .into());
@@ -128,23 +128,25 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         request_id: request_id(),
         ..Default::default()
     };
-    super::image::ensure(client, &args.image, args.pull, out).await?;
+    super::image::ensure_image(client, &args.image, args.pull, out).await?;
     let apply = async |channel| WorkloadsClient::new(channel).apply(request.clone()).await;
     let applied = match client.call(apply).await {
         Err(refusal) if refusal.code() == Some(tonic::Code::InvalidArgument) => {
             out.warning(format_args!("failed to start the container: {refusal}"));
-            return Ok(ExitCode::from(NOT_RUN));
+            return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
         applied => applied?,
     };
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
         if let Err(why) =
-            crate::wait::within(client, "waiting for the container to start", out, async |out| until_begun(client, &name, out).await)
-                .await?
+            crate::wait::with_timeout(client, "waiting for the container to start", out, async |out| {
+                wait_until_started(client, &name, out).await
+            })
+            .await?
         {
             out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
-            return Ok(ExitCode::from(NOT_RUN));
+            return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
         out.line(&name)?;
         return Ok(ExitCode::SUCCESS);
@@ -153,33 +155,33 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     if !matches!(&ended, Ok(Some(_))) || args.rm || args.is_interactive() {
         remove(client, &name, out).await;
     }
-    Ok(ended?.unwrap_or(ExitCode::from(INTERRUPTED)))
+    Ok(ended?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
 }
 
 /// Streams the container's output until it exits, and returns its exit code.
-async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let task = format!("{name}-0");
-    if let Err(why) = until_begun(client, name, out).await? {
+    if let Err(why) = wait_until_started(client, name, out).await? {
         out.warning(format_args!("failed to start the container: {why}"));
-        return Ok(ExitCode::from(NOT_RUN));
+        return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
     if args.is_interactive() {
         let shell = || vec!["sh".to_owned()];
-        let words: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
-        let command = if words.is_empty() { shell() } else { words };
+        let argv: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
+        let command = if argv.is_empty() { shell() } else { argv };
         return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
     }
-    let (follow, mut heard) = (logs::Args::follow(task.clone()), None);
+    let (follow, mut last_exit) = (logs::Args::follow(task.clone()), None);
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
         followed = logs::run(&follow, client, out) => followed?,
-        never = hear_exit(client, name, &task, &mut heard) => match never {},
+        never = watch_exit(client, name, &task, &mut last_exit) => match never {},
     };
-    let code = match object::get(client, Kind::Task, &task).await {
+    let code = match object::get(client, ObjectKind::Task, &task).await {
         Ok(Object::Task(ended)) if !ended.suspended.is_empty() => Some(0),
-        Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(heard.map(|exit| exit.code)),
+        Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(last_exit.map(|exit| exit.code)),
         Ok(_) => anyhow::bail!("{task} is not a task"),
-        Err(error) if error.code() == Some(tonic::Code::NotFound) => heard.map(|exit| exit.code),
+        Err(error) if error.code() == Some(tonic::Code::NotFound) => last_exit.map(|exit| exit.code),
         Err(error) => return Err(error.into()),
     };
     let code = code.with_context(|| {
@@ -189,13 +191,18 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyh
 }
 
 /// Watches a task and records its exit status, which can't be queried once the task is deleted.
-async fn hear_exit(client: &Client, workload: &str, id: &str, heard: &mut Option<wire::Exit>) -> Infallible {
-    if let Ok(mut tasks) = Watch::of_workloads(client, Kind::Task, vec![workload.to_owned()]).await {
+async fn watch_exit(
+    client: &Client,
+    workload: &str,
+    id: &str,
+    last_exit: &mut Option<wire::Exit>,
+) -> Infallible {
+    if let Ok(mut tasks) = Watch::of_workloads(client, ObjectKind::Task, vec![workload.to_owned()]).await {
         while let Ok(change) = tasks.next().await {
-            if let Change::Now(Object::Task(task)) = change
+            if let WatchEvent::Updated(Object::Task(task)) = change
                 && task.id == id
             {
-                *heard = task.last_exit.or(*heard);
+                *last_exit = task.last_exit.or(*last_exit);
             }
         }
     }
@@ -203,29 +210,33 @@ async fn hear_exit(client: &Client, workload: &str, id: &str, heard: &mut Option
 }
 
 /// Waits until the container is running or has exited. The inner error is the reason it failed to start.
-async fn until_begun(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<Result<(), String>> {
-    let mut tasks = Watch::of_workloads(client, Kind::Task, vec![name.to_owned()]).await?;
-    let mut waiting = Waiting::new(out);
+async fn wait_until_started(
+    client: &Client,
+    name: &str,
+    out: &mut Printer,
+) -> anyhow::Result<Result<(), String>> {
+    let mut tasks = Watch::of_workloads(client, ObjectKind::Task, vec![name.to_owned()]).await?;
+    let mut waiting = Spinner::new(out);
     loop {
-        let Change::Now(Object::Task(task)) = tasks.next().await? else { continue };
+        let WatchEvent::Updated(Object::Task(task)) = tasks.next().await? else { continue };
         match task.phase() {
             TaskPhase::Running | TaskPhase::Exited => return Ok(Ok(())),
             TaskPhase::Failed => return Ok(Err(task.message)),
-            _ => waiting.say(out, waits(&task)),
+            _ => waiting.set_message(out, status_message(&task)),
         }
     }
 }
 
-pub(super) fn waits(task: &Task) -> String {
+pub(super) fn status_message(task: &Task) -> String {
     let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
     format!("task/{} is {}{why}", task.id, task_status(task))
 }
 
 /// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
-async fn remove(client: &Client, name: &str, out: &mut Out) {
-    let target = Target { kind: Kind::Workload, names: vec![name.to_owned()] };
-    let how = delete::How { ignore_not_found: true, ..Default::default() };
-    if let Err(error) = delete::quietly(client, &target, how).await {
+async fn remove(client: &Client, name: &str, out: &mut Printer) {
+    let target = ObjectSelection { kind: ObjectKind::Workload, names: vec![name.to_owned()] };
+    let how = delete::DeleteOptions { ignore_not_found: true, ..Default::default() };
+    if let Err(error) = delete::delete_quietly(client, &target, how).await {
         out.warning(format_args!(
             "failed to delete workload/{name}, which may still be running (run `clusterctl delete {name}`): {error:#}"
         ));
@@ -234,18 +245,18 @@ async fn remove(client: &Client, name: &str, out: &mut Out) {
 
 fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let limits = Quantities { cpu: args.cpus, memory: args.memory, pids: None };
-    let waits = args.is_interactive();
+    let idle = args.is_interactive();
     let container = wire::Container {
         name: "main".into(),
         image: args.image.clone(),
         stdin: args.stdin && args.detach,
         tty: args.tty && args.detach,
-        command: if waits {
-            WAIT.map(String::from).to_vec()
+        command: if idle {
+            IDLE_COMMAND.map(String::from).to_vec()
         } else {
             args.entrypoint.iter().cloned().collect()
         },
-        args: if waits { Vec::new() } else { args.command.clone() },
+        args: if idle { Vec::new() } else { args.command.clone() },
         env: docker::environment(&args.env_file, &args.env)?,
         working_dir: args.workdir.clone().unwrap_or_default(),
         user: args.user.clone().unwrap_or_default(),
@@ -258,17 +269,17 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         containers: vec![container],
         restart: Some(restart),
         // PID 1 ignores signals for which it has no handler, so `sleep` needs SIGKILL.
-        stop_signal: if waits { "KILL".into() } else { String::new() },
+        stop_signal: if idle { "KILL".into() } else { String::new() },
         ..Default::default()
     };
     // An attached client deletes the job itself, after it has read the exit code.
-    let kept = if args.rm && args.detach { Duration::ZERO } else { KEPT };
-    let kept = u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
+    let ttl_ms = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
+    let ttl_ms = u64::try_from(ttl_ms.as_millis()).unwrap_or(u64::MAX);
     Ok(wire::WorkloadSpec {
         kind: WorkloadKind::Job.into(),
         replicas: 1,
         template: Some(template),
-        job: Some(wire::JobPolicy { ttl_after_finished_ms: Some(kept), ..Default::default() }),
+        job: Some(wire::JobPolicy { ttl_after_finished_ms: Some(ttl_ms), ..Default::default() }),
         ..Default::default()
     })
 }
@@ -283,22 +294,23 @@ fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
 }
 
 fn host_path(text: &str) -> Result<wire::HostPath, String> {
-    let (path, rest) =
-        text.split_once(':').ok_or("must be NODE_PATH:CONTAINER_PATH[:ro]")?;
+    let (path, rest) = text.split_once(':').ok_or("must be NODE_PATH:CONTAINER_PATH[:ro]")?;
     let (mount_path, read_only) = rest.strip_suffix(":ro").map_or((rest, false), |path| (path, true));
     Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
 
-pub(super) fn variable(text: &str) -> anyhow::Result<wire::EnvVar> {
+pub(super) fn parse_env_var(text: &str) -> anyhow::Result<wire::EnvVar> {
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, value.to_owned()),
-        None => (text, std::env::var(text).with_context(|| format!("environment variable {text} is not set"))?),
+        None => {
+            (text, std::env::var(text).with_context(|| format!("environment variable {text} is not set"))?)
+        }
     };
     Ok(wire::EnvVar { name: name.into(), value, source: None })
 }
 
 /// Generates a workload name from the image name and a random suffix.
-fn name_after(image: &str) -> String {
+fn generate_name(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
     let stem = last.split([':', '@']).next().unwrap_or_default().to_ascii_lowercase();
     let stem: String = stem.chars().filter(char::is_ascii_alphanumeric).take(30).collect();
@@ -311,19 +323,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_which_image_it_is() {
+    fn generated_name_starts_with_image_name() {
         for (image, begins) in [
             ("busybox:1", "busybox-"),
             ("registry.example.com:5000/team/My_Shop@sha256:ab", "myshop-"),
             ("", "run-"),
         ] {
-            let name = name_after(image);
+            let name = generate_name(image);
             assert!(name.starts_with(begins) && dray_model::ids::is_label(&name), "{name}");
         }
     }
 
     #[test]
-    fn a_directory_is_named_as_docker_has_it() {
+    fn parses_docker_volume_syntax() {
         let path = |read_only| wire::HostPath { path: "/a".into(), mount_path: "/b".into(), read_only };
         assert_eq!(host_path("/a:/b"), Ok(path(false)));
         assert_eq!(host_path("/a:/b:ro"), Ok(path(true)));
@@ -331,12 +343,12 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_has_a_value_or_is_taken_from_here() {
+    fn env_var_falls_back_to_local_environment() {
         assert_eq!(
-            variable("A=b=c").unwrap(),
+            parse_env_var("A=b=c").unwrap(),
             wire::EnvVar { name: "A".into(), value: "b=c".into(), source: None }
         );
-        assert_eq!(variable("PATH").unwrap().value, std::env::var("PATH").unwrap());
-        assert!(variable("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));
+        assert_eq!(parse_env_var("PATH").unwrap().value, std::env::var("PATH").unwrap());
+        assert!(parse_env_var("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));
     }
 }

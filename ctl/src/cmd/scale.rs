@@ -2,9 +2,9 @@
 
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
-use crate::output::Out;
+use crate::output::Printer;
 use crate::wait::WaitFlags;
-use crate::wait::{Wanted, until_ready};
+use crate::wait::{WaitGoal, wait_until_ready};
 use dray_proto::v1::ScaleWorkloadRequest;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use std::process::ExitCode;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl scale`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "scaled")? {
         let request = ScaleWorkloadRequest {
@@ -48,13 +48,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         };
         let scale = async |channel| WorkloadsClient::new(channel).scale(request.clone()).await;
         let scaled = client.call(scale).await?;
-        wanted.push(Wanted::number_of(&scaled));
+        wanted.push(WaitGoal::replica_count(&scaled));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
         scaled.warnings.iter().for_each(|warning| out.warning(format_args!("workload/{name}: {warning}")));
     }
     if args.wait.is_enabled() && !args.dry_run {
-        until_ready(client, wanted, out).await?;
+        wait_until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -3,20 +3,20 @@
 
 mod values;
 
-use super::delete::{self, How};
+use super::delete::{self, DeleteOptions};
 use super::{dry_suffix, request_id, style};
 use crate::client::Client;
-use crate::error::Usage;
+use crate::error::UsageError;
 use crate::manifest::SecretDocument;
-use crate::object::{self, Target};
-use crate::output::{Format, Out, word};
+use crate::object::{self, ObjectSelection};
+use crate::output::{Format, Printer, enum_name};
 use anyhow::Context as _;
-use dray_model::secret::{Kind, SecretId, Source};
+use dray_model::secret::{SecretId, SecretKind, SecretRef};
 use dray_proto::v1::secrets_client::SecretsClient;
 use dray_proto::v1::{self as wire, PutMode, PutSecretRequest, PutSecretResponse};
 use std::process::ExitCode;
 
-const USE: &str = "\
+const USAGE_HELP: &str = "\
 Containers consume the values as environment variables or files (see docs/secrets.md):
   env:   [{ name: PASSWORD, secret: shop/password }]
   files: [{ path: /etc/shop.toml, config: shop/shop.toml }]";
@@ -49,7 +49,7 @@ Examples:
 
 /// Arguments shared by `secret` and `config`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = USE)]
+#[command(after_help = USAGE_HELP)]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
@@ -110,24 +110,29 @@ struct PutArgs {
 }
 
 /// Runs a `clusterctl secret` or `clusterctl config` subcommand.
-pub(crate) async fn run(kind: Kind, args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let listed = object::Kind::of_secret(kind);
+pub(crate) async fn run(
+    kind: SecretKind,
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let listed = object::ObjectKind::of_secret(kind);
     let (args, mode) = match &args.command {
         Command::Create(put) => (put, PutMode::Create),
         Command::Set { put, replace: true } => (put, PutMode::Replace),
         Command::Set { put, replace: false } => (put, PutMode::Merge),
         Command::List { output } => return list(listed, *output, client, out).await,
-        Command::Show { reference } => return show(Source::new(kind, reference), client, out).await,
+        Command::Show { reference } => return show(SecretRef::new(kind, reference), client, out).await,
         Command::Delete { names } => {
-            let target = Target { kind: listed, names: names.clone() };
-            return Ok(delete::all(client, &target, How::default(), out).await?.1);
+            let target = ObjectSelection { kind: listed, names: names.clone() };
+            return Ok(delete::delete_objects(client, &target, DeleteOptions::default(), out).await?.1);
         }
     };
     let secret =
         SecretDocument { id: SecretId { kind, name: args.name.clone() }, entries: args.values.read()? };
     let response =
         put(client, PutSecretRequest { mode: mode.into(), ..request(&secret, args.dry_run) }).await?;
-    match response.secret.clone().filter(|_| !args.output.is_for_people()) {
+    match response.secret.clone().filter(|_| !args.output.is_human_readable()) {
         Some(stored) => out.objects(&[stored.into()], style(args.output), true)?,
         None => report(&secret.id, &response, args.dry_run, out)?,
     }
@@ -157,32 +162,33 @@ pub(super) fn report(
     id: &SecretId,
     response: &PutSecretResponse,
     dry_run: bool,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> std::io::Result<()> {
-    out.line(format_args!("{id} {}{}", word::change(response.change()), dry_suffix(dry_run)))?;
+    out.line(format_args!("{id} {}{}", enum_name::change(response.change()), dry_suffix(dry_run)))?;
     response.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
 }
 
 async fn list(
-    kind: object::Kind,
+    kind: object::ObjectKind,
     format: Format,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let all = object::list(client, kind, "").await?;
-    if all.is_empty() && format.is_for_people() {
+    if all.is_empty() && format.is_human_readable() {
         out.note(format_args!("No {} found.", kind.plural()));
     }
     out.objects(&all, style(format), false)?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn show(source: Source, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if source.key.is_none() {
         let SecretId { kind, name } = source.id;
-        return Err(
-            Usage(format!("a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys")).into()
-        );
+        return Err(UsageError(format!(
+            "a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys"
+        ))
+        .into());
     }
     let request = wire::SecretSource::from(source);
     let content =

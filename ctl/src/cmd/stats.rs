@@ -3,8 +3,8 @@
 
 use crate::client::Client;
 use crate::output::text::bytes;
-use crate::output::{Out, table};
-use crate::stream::container::{Listing, containers};
+use crate::output::{Printer, table};
+use crate::stream::container::{ReportFormat, containers};
 use dray_proto::v1::{ContainerStats, StatsRequest};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -59,13 +59,13 @@ pub(crate) struct Args {
     no_stream: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
 /// The displayed statistics of one container.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct View<'a> {
+struct ContainerStatsView<'a> {
     task: &'a str,
     container: &'a str,
     node: &'a str,
@@ -84,16 +84,23 @@ struct View<'a> {
 }
 
 /// Runs `clusterctl stats`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let request = StatsRequest { names: args.names.clone() };
-    let look = async |channel| containers(channel).stats(request.clone()).await;
-    let mut before = client.call(look).await?;
+    let sample = async |channel| containers(channel).stats(request.clone()).await;
+    let mut before = client.call(sample).await?;
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;
-        let now = client.call(look).await?;
+        let now = client.call(sample).await?;
         let views = views(&before.containers, &now.containers);
-        show(args, &views, &table::plain(&COLUMNS, views.iter().map(View::row).collect()), out)?;
-        now.warnings.iter().for_each(|warning| out.warning(format_args!("statistics are missing for some tasks: {warning}")));
+        show(
+            args,
+            &views,
+            &table::plain(&COLUMNS, views.iter().map(ContainerStatsView::row).collect()),
+            out,
+        )?;
+        now.warnings.iter().for_each(|warning| {
+            out.warning(format_args!("statistics are missing for some tasks: {warning}"))
+        });
         if args.no_stream {
             return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
@@ -101,8 +108,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     }
 }
 
-fn show(args: &Args, views: &[impl Serialize], table: &str, out: &mut Out) -> anyhow::Result<()> {
-    if args.output == Listing::Json {
+fn show(args: &Args, views: &[impl Serialize], table: &str, out: &mut Printer) -> anyhow::Result<()> {
+    if args.output == ReportFormat::Json {
         return out.json_line(&BTreeMap::from([("items", views)]));
     }
     if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
@@ -111,20 +118,20 @@ fn show(args: &Args, views: &[impl Serialize], table: &str, out: &mut Out) -> an
     Ok(out.bytes(table.as_bytes())?)
 }
 
-fn views<'a>(before: &'a [ContainerStats], now: &'a [ContainerStats]) -> Vec<View<'a>> {
+fn views<'a>(before: &'a [ContainerStats], now: &'a [ContainerStats]) -> Vec<ContainerStatsView<'a>> {
     let key = |stats: &'a ContainerStats| (&stats.task, &stats.container, &stats.node);
     let before: BTreeMap<_, _> = before.iter().map(|stats| (key(stats), stats)).collect();
-    now.iter().map(|now| View::of(before.get(&key(now)).copied(), now)).collect()
+    now.iter().map(|now| ContainerStatsView::of(before.get(&key(now)).copied(), now)).collect()
 }
 
-impl<'a> View<'a> {
-    fn of(before: Option<&ContainerStats>, now: &'a ContainerStats) -> View<'a> {
+impl<'a> ContainerStatsView<'a> {
+    fn of(before: Option<&ContainerStats>, now: &'a ContainerStats) -> ContainerStatsView<'a> {
         let percent = |counter_us: fn(&ContainerStats) -> Option<u64>| {
             let used_us = counter_us(now)?.checked_sub(counter_us(before?)?)?;
             let permille = used_us.checked_div(now.at_ms.checked_sub(before?.at_ms)?)?;
             Some(permille as f64 / 10.0)
         };
-        View {
+        ContainerStatsView {
             task: &now.task,
             container: &now.container,
             node: &now.node,
@@ -165,16 +172,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_needs_two_looks_at_the_same_run_on_the_same_node() {
-        let look = |node: &str, at_ms, cpu_us| {
+    fn rate_needs_two_samples_of_same_instance() {
+        let sample = |node: &str, at_ms, cpu_us| {
             [ContainerStats { node: node.into(), at_ms, cpu_us, ..Default::default() }]
         };
-        let before = look("a", 1_000, 500_000);
+        let before = sample("a", 1_000, 500_000);
         for (now, percent) in [
-            (look("a", 3_000, 3_500_000), Some(150.0)),
-            (look("a", 3_000, 1_000), None),
-            (look("a", 1_000, 500_000), None),
-            (look("b", 3_000, 3_500_000), None),
+            (sample("a", 3_000, 3_500_000), Some(150.0)),
+            (sample("a", 3_000, 1_000), None),
+            (sample("a", 1_000, 500_000), None),
+            (sample("b", 3_000, 3_500_000), None),
         ] {
             assert_eq!(views(&before, &now)[0].cpu_percent, percent, "{now:?}");
         }

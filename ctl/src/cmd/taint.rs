@@ -3,7 +3,7 @@
 use super::cordon::node_request;
 use super::dry_suffix;
 use crate::client::Client;
-use crate::output::Out;
+use crate::output::Printer;
 use dray_proto::v1::TaintNodeRequest;
 use dray_proto::v1::nodes_client::NodesClient;
 use std::process::ExitCode;
@@ -37,7 +37,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl taint`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut request =
         TaintNodeRequest { node: Some(node_request(&args.node, args.dry_run)?), ..Default::default() };
     for taint in &args.taints {

@@ -3,10 +3,10 @@
 pub(super) mod usage;
 
 use crate::client::Client;
-use crate::error::Usage;
+use crate::error::UsageError;
 use crate::output::text::{bytes, span};
-use crate::output::{Out, table};
-use crate::stream::container::{Listing, Named, containers};
+use crate::output::{Printer, table};
+use crate::stream::container::{ContainerArgs, ReportFormat, containers};
 use dray_proto::v1::ContainerProcess;
 use serde_json::json;
 use std::process::ExitCode;
@@ -40,17 +40,17 @@ const COLUMNS: [&str; 8] = ["PID", "PPID", "UID", "STATE", "THREADS", "TIME", "M
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    named: Named,
+    container: ContainerArgs,
     /// Node name (with `top nodes`) or workload name (with `top tasks`)
     name: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
 /// Runs `clusterctl top`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let (wanted, name) = (args.named.reference()?, args.name.as_deref());
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let (wanted, name) = (args.container.reference()?, args.name.as_deref());
     match (wanted.task.as_str(), name) {
         ("nodes" | "node" | "no", _) => {
             return usage::nodes(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
@@ -59,14 +59,19 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             return usage::tasks(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
         }
         (_, Some(_)) => {
-            return Err(Usage("expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`".into()).into());
+            return Err(UsageError(
+                "expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`".into(),
+            )
+            .into());
         }
         (_, None) => {}
     }
     let all = client.call(async |channel| containers(channel).top(wanted.clone()).await).await?.processes;
     match args.output {
-        Listing::Table => out.bytes(table::plain(&COLUMNS, all.into_iter().map(row).collect()).as_bytes())?,
-        Listing::Json => out.json(&json!({ "items": all.iter().map(view).collect::<Vec<_>>() }))?,
+        ReportFormat::Table => {
+            out.bytes(table::plain(&COLUMNS, all.into_iter().map(row).collect()).as_bytes())?
+        }
+        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(view).collect::<Vec<_>>() }))?,
     }
     Ok(ExitCode::SUCCESS)
 }

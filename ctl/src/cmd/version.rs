@@ -3,7 +3,7 @@
 use super::cluster::status;
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::output::{Format, Out};
+use crate::output::{Format, Printer};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -37,8 +37,8 @@ impl VersionView {
 }
 
 /// Runs `clusterctl version`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let versions = VersionView::of(server(connection).await.ok());
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let versions = VersionView::of(server_version(connection).await.ok());
     match args.output {
         Format::Data(encoding) => out.data(encoding, &versions)?,
         Format::Table | Format::Wide | Format::Name => {
@@ -51,6 +51,6 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
 }
 
 /// Fetches the version of the first scheduler that responds.
-async fn server(connection: &Connection) -> anyhow::Result<String> {
+async fn server_version(connection: &Connection) -> anyhow::Result<String> {
     Ok(status(&Client::new(connection)?).await?.version)
 }

@@ -6,9 +6,9 @@ mod snapshots;
 
 use super::{dry_suffix, request_id};
 use crate::client::Client;
-use crate::object::{self, Kind, Object};
-use crate::output::Out;
-use crate::wait::within;
+use crate::object::{self, Object, ObjectKind};
+use crate::output::Printer;
+use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use dray_proto::v1::volumes_client::VolumesClient;
@@ -140,14 +140,14 @@ enum Command {
     },
     /// Back up volumes to an encrypted restic repository without stopping their tasks
     #[command(after_help = backup::BACKUP_EXAMPLES)]
-    Backup(backup::Backup),
+    Backup(backup::BackupArgs),
     /// Restore volumes from a backup
     #[command(after_help = backup::RESTORE_EXAMPLES)]
-    Restore(backup::Restore),
+    Restore(backup::RestoreArgs),
 }
 
 /// Runs a `clusterctl volume` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Attach { name, to, dry_run } => attach(name, to, *dry_run, client, out).await?,
         Command::Failover { task, dry_run } => failover(task, *dry_run, client, out).await?,
@@ -169,7 +169,7 @@ pub(super) async fn attach(
     to: &str,
     dry_run: bool,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let request = AttachVolumeRequest {
         name: name.to_owned(),
@@ -191,7 +191,7 @@ fn unless_dash(file: Option<&Path>) -> Option<&Path> {
     file.filter(|path| *path != Path::new("-"))
 }
 
-async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = FailoverRequest { task: task.to_owned(), request_id: request_id(), validate_only: dry_run };
     let done =
         client.call(async |channel| VolumesClient::new(channel).failover(request.clone()).await).await?;
@@ -202,7 +202,12 @@ async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Out) -> 
 }
 
 /// Moves a volume and the rest of its consistency group to `node`, and waits until the move completes.
-pub(super) async fn move_to(name: &str, node: &str, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn move_to(
+    name: &str,
+    node: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let request = MoveVolumeRequest {
         name: name.into(),
         node: node.into(),
@@ -212,7 +217,7 @@ pub(super) async fn move_to(name: &str, node: &str, client: &Client, out: &mut O
     let mut volume =
         client.call(async |channel| VolumesClient::new(channel).r#move(request.clone()).await).await?;
     let what = format!("waiting for volume/{name} to move to {node}");
-    within(client, &what, out, async |_| {
+    with_timeout(client, &what, out, async |_| {
         while volume.node != node {
             ensure!(
                 volume.destination == node,
@@ -236,7 +241,7 @@ pub(super) async fn move_to(name: &str, node: &str, client: &Client, out: &mut O
 
 /// Lists all volumes in the cluster.
 pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Volume>> {
-    let all = object::list(client, Kind::Volume, "").await?.into_iter();
+    let all = object::list(client, ObjectKind::Volume, "").await?.into_iter();
     Ok(all
         .filter_map(|object| if let Object::Volume(volume) = object { Some(volume) } else { None })
         .collect())

@@ -1,12 +1,12 @@
 //! `wait`: waits until tasks exit, become ready, or are deleted.
 
 use crate::client::Client;
-use crate::object::{self, Kind, Object, bare};
-use crate::output::Out;
-use crate::output::progress::Waiting;
-use crate::stream::container::Listing;
-use crate::wait::within;
-use crate::watch::{Change, Watch};
+use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::stream::container::ReportFormat;
+use crate::wait::with_timeout;
+use crate::watch::{Watch, WatchEvent};
 use anyhow::{Result, bail};
 use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
@@ -39,7 +39,7 @@ pub(crate) struct Args {
     condition: Condition,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -54,10 +54,10 @@ enum Condition {
 }
 
 /// Runs `clusterctl wait`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<ExitCode> {
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        match object::get(client, Kind::Task, &bare(Kind::Task, name)?).await {
+        match object::get(client, ObjectKind::Task, &bare_name(ObjectKind::Task, name)?).await {
             Ok(Object::Task(task)) => tasks.push(task),
             Err(error) if args.condition != Condition::Delete || error.code() != Some(Code::NotFound) => {
                 return Err(error.into());
@@ -70,10 +70,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<E
         Condition::Ready => Ok(is_ready(first, now)?.then_some(None)),
         Condition::Delete => Ok(now.is_none().then_some(None)),
     };
-    let codes = within(client, "waiting for the condition", out, async |out| until(client, &tasks, judge, out).await).await?;
+    let codes = with_timeout(client, "waiting for the condition", out, async |out| {
+        wait_for_tasks(client, &tasks, judge, out).await
+    })
+    .await?;
     match args.output {
-        Listing::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
-        Listing::Json => {
+        ReportFormat::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
+        ReportFormat::Json => {
             let items =
                 tasks.iter().zip(codes).map(|(task, code)| json!({ "task": task.id, "exitCode": code }));
             out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
@@ -103,28 +106,31 @@ fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
 
 /// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial state and
 /// its current state, which is `None` once the task is deleted.
-pub(super) async fn until<T>(
+pub(super) async fn wait_for_tasks<T>(
     client: &Client,
     tasks: &[Task],
     judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> Result<Vec<T>> {
-    let mut watch =
-        Watch::of_workloads(client, Kind::Task, tasks.iter().map(|task| task.workload.clone()).collect())
-            .await?;
-    let mut waiting = Waiting::new(out);
+    let mut watch = Watch::of_workloads(
+        client,
+        ObjectKind::Task,
+        tasks.iter().map(|task| task.workload.clone()).collect(),
+    )
+    .await?;
+    let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
     let (mut known, mut is_synced) = (BTreeMap::new(), false);
     while let Some(open) = results.iter().position(Option::is_none) {
         if let Some(task) = known.get(&tasks[open].id).filter(|_| is_synced) {
-            waiting.say(out, super::run::waits(task));
+            waiting.set_message(out, super::run::status_message(task));
         }
         match watch.next().await? {
-            Change::Now(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),
-            Change::Now(_) => {}
-            Change::Removed(object) => drop(known.remove(&object.name())),
-            Change::Synced => is_synced = true,
-            Change::Restarted => (known, is_synced) = (BTreeMap::new(), false),
+            WatchEvent::Updated(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),
+            WatchEvent::Updated(_) => {}
+            WatchEvent::Removed(object) => drop(known.remove(&object.name())),
+            WatchEvent::Synced => is_synced = true,
+            WatchEvent::Restarted => (known, is_synced) = (BTreeMap::new(), false),
         }
         for (first, result) in
             tasks.iter().zip(&mut results).filter(|(_, result)| is_synced && result.is_none())
@@ -141,7 +147,7 @@ mod tests {
     use TaskPhase::{Exited, Running};
 
     #[test]
-    fn only_a_new_exit_counts_while_the_container_runs() {
+    fn running_container_ignores_previous_exit() {
         let task = |phase: TaskPhase, at_ms: Option<u64>| Task {
             phase: phase.into(),
             last_exit: at_ms.map(|at_ms| dray_proto::v1::Exit { code: 3, at_ms, ..Default::default() }),

@@ -1,10 +1,10 @@
 //! `why`: prints the balancer's explanation of a task's placement or a node's load.
 
 use crate::client::Client;
-use crate::error::Usage;
-use crate::object::{self, Kind, Target};
-use crate::output::{Out, describe};
-use crate::stream::container::Listing;
+use crate::error::UsageError;
+use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::output::{Printer, describe};
+use crate::stream::container::ReportFormat;
 use dray_proto::v1::ExplainRequest;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::explain_request::Subject;
@@ -33,18 +33,23 @@ pub(crate) struct Args {
     subject: Vec<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
 /// Runs `clusterctl why`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let subject = match Target::parse_of(Kind::Task, &args.subject)? {
-        Target { kind: Kind::Node, names } if names.len() == 1 => Subject::Node(names.concat()),
-        Target { kind: Kind::Task, names } if names.len() == 1 => {
-            let is_node = args.subject == names && object::get(client, Kind::Node, &names[0]).await.is_ok();
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let subject = match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject)? {
+        ObjectSelection { kind: ObjectKind::Node, names } if names.len() == 1 => {
+            Subject::Node(names.concat())
+        }
+        ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
+            let is_node =
+                args.subject == names && object::get(client, ObjectKind::Node, &names[0]).await.is_ok();
             if is_node { Subject::Node(names.concat()) } else { Subject::Task(names.concat()) }
         }
-        Target { .. } => return Err(Usage("exactly one task or node is required".into()).into()),
+        ObjectSelection { .. } => {
+            return Err(UsageError("exactly one task or node is required".into()).into());
+        }
     };
     let request = ExplainRequest { subject: Some(subject) };
     let all = client
@@ -52,11 +57,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         .await?
         .explanations;
     match args.output {
-        Listing::Table => {
+        ReportFormat::Table => {
             let lines: Vec<_> = all.iter().map(|one| (one.topic.as_str(), one.text.clone())).collect();
             out.bytes(describe::fields(&lines).as_bytes())?;
         }
-        Listing::Json => {
+        ReportFormat::Json => {
             let items: Vec<_> =
                 all.iter().map(|one| json!({ "topic": one.topic, "text": one.text })).collect();
             out.json(&json!({ "items": items }))?;

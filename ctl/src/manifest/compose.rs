@@ -1,9 +1,9 @@
 //! Compose files passed with `-f`. `dray_compose` converts them to manifests, which are then validated like
 //! any other.
 
-use super::source::Source;
-use super::{Manifests, Problem};
-use dray_compose::{Options, Project};
+use super::source::ManifestFile;
+use super::{ManifestProblem, Manifests};
+use dray_compose::{ComposeOptions, Project};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -23,9 +23,13 @@ pub(crate) struct ComposeArgs {
 
 impl Manifests {
     /// Merges Compose files into one project, adds the generated documents, and returns their problems.
-    pub(super) fn add_project(&mut self, files: Vec<Source>, args: &ComposeArgs) -> Vec<Problem> {
+    pub(super) fn add_project(
+        &mut self,
+        files: Vec<ManifestFile>,
+        args: &ComposeArgs,
+    ) -> Vec<ManifestProblem> {
         if files.is_empty() {
-            let unused = Problem::of(
+            let unused = ManifestProblem::in_file(
                 "-f",
                 "no Compose file given; --project-name, --profile and --env-file apply only to Compose files",
             );
@@ -34,23 +38,24 @@ impl Manifests {
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
         match dray_compose::convert(&files, &args.options()) {
             Ok(project) => self.add_converted(project),
-            Err(found) => {
-                found.iter().map(|problem| Problem::in_compose(&problem.place, &problem.text)).collect()
-            }
+            Err(found) => found
+                .iter()
+                .map(|problem| ManifestProblem::in_compose(&problem.location, &problem.text))
+                .collect(),
         }
     }
 
-    fn add_converted(&mut self, project: Project) -> Vec<Problem> {
+    fn add_converted(&mut self, project: Project) -> Vec<ManifestProblem> {
         let mut problems = Vec::new();
         for manifest in project.secrets.iter().chain(project.public_manifests()) {
             let name = manifest.origin("").file.name.clone();
             match serde_json::to_string_pretty(manifest) {
-                Ok(text) => problems.extend(self.add(&Arc::new(Source {
+                Ok(text) => problems.extend(self.add(&Arc::new(ManifestFile {
                     name,
                     text,
-                    made_from: Some(manifest.clone()),
+                    compose_origin: Some(manifest.clone()),
                 }))),
-                Err(error) => problems.push(Problem::of(&name, &error.to_string())),
+                Err(error) => problems.push(ManifestProblem::in_file(&name, &error.to_string())),
             }
         }
         self.project = Some(project);
@@ -59,10 +64,10 @@ impl Manifests {
 }
 
 impl ComposeArgs {
-    fn options(&self) -> Options {
+    fn options(&self) -> ComposeOptions {
         let texts = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Options {
+        ComposeOptions {
             name: self.project_name.clone(),
             profiles: self.profile.clone(),
             env_files: self.env_file.clone(),

@@ -2,7 +2,7 @@
 //! `healthcheck: none`.
 
 use dray_model::duration;
-use dray_model::health::{Check, Health, Probe, Scheme};
+use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -16,7 +16,7 @@ const NONE: &str = "none";
 /// A probe as written in a manifest. Exactly one of `http`, `tcp`, `exec` and `grpc` must be set.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct Written {
+struct RawProbe {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     http: Option<Http>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -87,16 +87,16 @@ fn root() -> String {
     "/".into()
 }
 
-impl Written {
+impl RawProbe {
     /// Converts to a [`Probe`]. Fails unless exactly one check type is set.
-    fn read<E: Error>(self) -> Result<Probe, E> {
-        let Written { http, tcp, exec, grpc, interval, timeout, failure_threshold, start_period } = self;
+    fn into_probe<E: Error>(self) -> Result<Probe, E> {
+        let RawProbe { http, tcp, exec, grpc, interval, timeout, failure_threshold, start_period } = self;
         let http = http.map(|Http { port, path, scheme, headers }| {
-            ("http", Check::Http { port, path, scheme, headers })
+            ("http", ProbeCheck::Http { port, path, scheme, headers })
         });
-        let tcp = tcp.map(|Tcp { port }| ("tcp", Check::Tcp { port }));
-        let exec = exec.map(|Exec { command }| ("exec", Check::Exec { command }));
-        let grpc = grpc.map(|Grpc { port, service }| ("grpc", Check::Grpc { port, service }));
+        let tcp = tcp.map(|Tcp { port }| ("tcp", ProbeCheck::Tcp { port }));
+        let exec = exec.map(|Exec { command }| ("exec", ProbeCheck::Exec { command }));
+        let grpc = grpc.map(|Grpc { port, service }| ("grpc", ProbeCheck::Grpc { port, service }));
         let mut checks = [http, tcp, exec, grpc].into_iter().flatten();
         match (checks.next(), checks.next()) {
             (Some((_, check)), None) => {
@@ -109,16 +109,16 @@ impl Written {
         }
     }
 
-    fn of(probe: &Probe) -> Written {
+    fn from_probe(probe: &Probe) -> RawProbe {
         let Probe { check, interval, timeout, failure_threshold, start_period } = probe.clone();
-        let times = Written { interval, timeout, failure_threshold, start_period, ..Written::default() };
+        let times = RawProbe { interval, timeout, failure_threshold, start_period, ..RawProbe::default() };
         match check {
-            Check::Http { port, path, scheme, headers } => {
-                Written { http: Some(Http { port, path, scheme, headers }), ..times }
+            ProbeCheck::Http { port, path, scheme, headers } => {
+                RawProbe { http: Some(Http { port, path, scheme, headers }), ..times }
             }
-            Check::Tcp { port } => Written { tcp: Some(Tcp { port }), ..times },
-            Check::Exec { command } => Written { exec: Some(Exec { command }), ..times },
-            Check::Grpc { port, service } => Written { grpc: Some(Grpc { port, service }), ..times },
+            ProbeCheck::Tcp { port } => RawProbe { tcp: Some(Tcp { port }), ..times },
+            ProbeCheck::Exec { command } => RawProbe { exec: Some(Exec { command }), ..times },
+            ProbeCheck::Grpc { port, service } => RawProbe { grpc: Some(Grpc { port, service }), ..times },
         }
     }
 }
@@ -131,13 +131,13 @@ pub(super) mod probe {
         probe: &Option<Probe>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        probe.as_ref().map(Written::of).serialize(to)
+        probe.as_ref().map(RawProbe::from_probe).serialize(to)
     }
 
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
     ) -> Result<Option<Probe>, D::Error> {
-        Written::deserialize(from)?.read().map(Some)
+        RawProbe::deserialize(from)?.into_probe().map(Some)
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) fn serialize<S: Serializer>(health: &Option<Health>, to: S) -> Result
     match health {
         None => to.serialize_none(),
         Some(Health::Off) => to.serialize_str(NONE),
-        Some(Health::Probe(probe)) => Written::of(probe).serialize(to),
+        Some(Health::Probe(probe)) => RawProbe::from_probe(probe).serialize(to),
     }
 }
 
@@ -163,11 +163,15 @@ impl<'de> Visitor<'de> for ProbeOrNone {
     }
 
     fn visit_str<E: Error>(self, word: &str) -> Result<Health, E> {
-        if word == NONE { Ok(Health::Off) } else { Err(E::custom(format!("invalid value {word:?}: expected {self}"))) }
+        if word == NONE {
+            Ok(Health::Off)
+        } else {
+            Err(E::custom(format!("invalid value {word:?}: expected {self}")))
+        }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Health, A::Error> {
-        Written::deserialize(MapAccessDeserializer::new(map))?.read().map(Health::Probe)
+        RawProbe::deserialize(MapAccessDeserializer::new(map))?.into_probe().map(Health::Probe)
     }
 }
 

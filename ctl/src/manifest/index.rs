@@ -3,8 +3,8 @@
 //! Aliases aren't expanded here, so a small file can't blow up in memory. A field that the document omits
 //! gets the position of its parent.
 
-use super::problem::{Place, Problem};
-use super::source::Source;
+use super::problem::{ManifestProblem, SourcePosition};
+use super::source::ManifestFile;
 use serde_saphyr::granit_parser::{Event, Marker, Parser, Span};
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ const NODES_MAX: usize = 100_000;
 
 /// The field positions of one YAML document.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Index {
+pub(super) struct FieldIndex {
     /// The document's byte range in the file.
     pub(super) bytes: Range<usize>,
     /// The document's first line (1-based).
@@ -26,33 +26,35 @@ pub(super) struct Index {
 #[derive(Debug, Clone)]
 struct Node {
     parent: usize,
-    step: Step,
-    key: Option<Place>,
-    value: Place,
+    step: PathSegment,
+    key: Option<SourcePosition>,
+    value: SourcePosition,
     null: bool,
 }
 
 /// The key or list index that leads from a parent to a value.
 #[derive(Debug, Clone, PartialEq)]
-enum Step {
+enum PathSegment {
     Root,
     Key(String),
     Item(usize),
 }
 
-impl Index {
+impl FieldIndex {
     pub(super) fn is_empty(&self) -> bool {
-        self.nodes.iter().all(|node| node.step == Step::Root && node.null)
+        self.nodes.iter().all(|node| node.step == PathSegment::Root && node.null)
     }
 
     /// Returns the position of a field's key, or of its value if it has no key. Falls back to the nearest
     /// parent if the field is absent.
-    pub(super) fn place(&self, field: &str) -> Place {
+    pub(super) fn position(&self, field: &str) -> SourcePosition {
         let (mut at, mut rest) = (0, field);
         while let Some((child, left)) = self.descend(at, rest) {
             (at, rest) = (child, left);
         }
-        self.nodes.get(at).map_or(Place { line: self.line, column: 1 }, |node| node.key.unwrap_or(node.value))
+        self.nodes
+            .get(at)
+            .map_or(SourcePosition { line: self.line, column: 1 }, |node| node.key.unwrap_or(node.value))
     }
 
     /// Follows the first segment of `path` from node `at`. Returns the child and the remaining path.
@@ -61,9 +63,9 @@ impl Index {
         let children = self.nodes.iter().enumerate().filter(|(i, node)| node.parent == at && *i != at);
         let matching = children.filter_map(|(i, node)| {
             let rest = match &node.step {
-                Step::Root => None,
-                Step::Key(key) => path.strip_prefix(key.as_str()),
-                Step::Item(n) => path.strip_prefix(&format!("[{n}]")),
+                PathSegment::Root => None,
+                PathSegment::Key(key) => path.strip_prefix(key.as_str()),
+                PathSegment::Item(n) => path.strip_prefix(&format!("[{n}]")),
             };
             rest.filter(|rest| rest.is_empty() || rest.starts_with(['.', '['])).map(|rest| (i, rest))
         });
@@ -72,29 +74,29 @@ impl Index {
     }
 
     /// Returns the path of the field whose value starts at `place`, or else of the field whose key does.
-    pub(super) fn field_of_value(&self, place: Place) -> Option<String> {
+    pub(super) fn field_of_value(&self, place: SourcePosition) -> Option<String> {
         let value = self.nodes.iter().position(|node| node.value == place);
         value.map(|i| self.path(i)).or_else(|| self.field_of_key(place))
     }
 
     /// Returns the path of the field whose key starts at `place`.
-    pub(super) fn field_of_key(&self, place: Place) -> Option<String> {
+    pub(super) fn field_of_key(&self, place: SourcePosition) -> Option<String> {
         // Of two duplicate keys, report the later one.
         self.nodes.iter().rposition(|node| node.key == Some(place)).map(|i| self.path(i))
     }
 
     /// The path and position of every mapping key.
-    pub(super) fn keys(&self) -> impl Iterator<Item = (String, Place)> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = (String, SourcePosition)> {
         self.nodes.iter().enumerate().filter_map(|(i, node)| Some((self.path(i), node.key?)))
     }
 
     fn path(&self, mut at: usize) -> String {
         let mut path = String::new();
-        while self.nodes[at].step != Step::Root {
+        while self.nodes[at].step != PathSegment::Root {
             let step = match &self.nodes[at].step {
-                Step::Root => String::new(),
-                Step::Key(key) => format!(".{key}"),
-                Step::Item(n) => format!("[{n}]"),
+                PathSegment::Root => String::new(),
+                PathSegment::Key(key) => format!(".{key}"),
+                PathSegment::Item(n) => format!("[{n}]"),
             };
             path.insert_str(0, &step);
             at = self.nodes[at].parent;
@@ -110,41 +112,46 @@ pub(super) fn parent(path: &str) -> &str {
 }
 
 /// Splits a file into YAML documents and indexes each.
-pub(super) fn documents(source: &Source) -> Result<Vec<Index>, Problem> {
+pub(super) fn documents(source: &ManifestFile) -> Result<Vec<FieldIndex>, ManifestProblem> {
     let mut builder = Builder::default();
     for event in Parser::new_from_str(&source.text) {
         let (event, span) = event.map_err(|error| {
-            Problem::at(source, place(error.marker()), "", &format!("invalid YAML: {}", error.info()))
+            ManifestProblem::at(
+                source,
+                marker_position(error.marker()),
+                "",
+                &format!("invalid YAML: {}", error.info()),
+            )
         })?;
         builder.event(&event, &span);
         if builder.count > NODES_MAX {
             let problem = format!("file exceeds the limit of {NODES_MAX} YAML values");
-            return Err(Problem::at(source, place(&span.start), "", &problem));
+            return Err(ManifestProblem::at(source, marker_position(&span.start), "", &problem));
         }
     }
     Ok(builder.finish(source.text.len()))
 }
 
 /// Converts a parser marker to a 1-based line and column, as editors show them.
-fn place(marker: &Marker) -> Place {
-    Place { line: marker.line(), column: marker.col() + 1 }
+fn marker_position(marker: &Marker) -> SourcePosition {
+    SourcePosition { line: marker.line(), column: marker.col() + 1 }
 }
 
 /// Builds document indexes from YAML parser events.
 #[derive(Default)]
 struct Builder {
-    documents: Vec<Index>,
+    documents: Vec<FieldIndex>,
     /// Stack of sequences and mappings that haven't been closed yet.
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     count: usize,
 }
 
 /// A YAML sequence or mapping that is still being parsed.
-enum Open {
+enum OpenCollection {
     /// A sequence: its node and the index of the next item.
     Items(usize, usize),
     /// A mapping: its node, and the key whose value comes next.
-    Fields(usize, Option<(String, Place)>),
+    Fields(usize, Option<(String, SourcePosition)>),
     /// A collection used as a mapping key. Its contents have no field path.
     Key,
 }
@@ -156,11 +163,14 @@ impl Builder {
             Event::Scalar(text, _, _, _) => self.scalar(text, span),
             Event::Alias(_) => self.scalar("*", span),
             Event::SequenceStart(..) => {
-                let open = self.node(span, false).map_or(Open::Key, |node| Open::Items(node, 0));
+                let open =
+                    self.node(span, false).map_or(OpenCollection::Key, |node| OpenCollection::Items(node, 0));
                 self.open.push(open);
             }
             Event::MappingStart(..) => {
-                let open = self.node(span, false).map_or(Open::Key, |node| Open::Fields(node, None));
+                let open = self
+                    .node(span, false)
+                    .map_or(OpenCollection::Key, |node| OpenCollection::Fields(node, None));
                 self.open.push(open);
             }
             Event::SequenceEnd | Event::MappingEnd => {
@@ -177,12 +187,12 @@ impl Builder {
             previous.bytes.end = start;
         }
         let line = if first { 1 } else { span.start.line() };
-        self.documents.push(Index { bytes: start..start, line, nodes: Vec::new() });
+        self.documents.push(FieldIndex { bytes: start..start, line, nodes: Vec::new() });
     }
 
     fn scalar(&mut self, text: &str, span: &Span) {
-        if let Some(Open::Fields(_, key @ None)) = self.open.last_mut() {
-            *key = Some((text.to_owned(), place(&span.start)));
+        if let Some(OpenCollection::Fields(_, key @ None)) = self.open.last_mut() {
+            *key = Some((text.to_owned(), marker_position(&span.start)));
             return;
         }
         self.node(span, text.is_empty() || matches!(text, "~" | "null"));
@@ -192,28 +202,28 @@ impl Builder {
     fn node(&mut self, span: &Span, null: bool) -> Option<usize> {
         self.count += 1;
         let (parent, step, key) = match self.open.last_mut() {
-            None => (0, Step::Root, None),
-            Some(Open::Items(parent, next)) => {
+            None => (0, PathSegment::Root, None),
+            Some(OpenCollection::Items(parent, next)) => {
                 *next += 1;
-                (*parent, Step::Item(*next - 1), None)
+                (*parent, PathSegment::Item(*next - 1), None)
             }
-            Some(Open::Fields(parent, key @ Some(_))) => {
+            Some(OpenCollection::Fields(parent, key @ Some(_))) => {
                 let (name, place) = key.take()?;
-                (*parent, Step::Key(name), Some(place))
+                (*parent, PathSegment::Key(name), Some(place))
             }
-            Some(Open::Fields(_, key @ None)) => {
+            Some(OpenCollection::Fields(_, key @ None)) => {
                 // A sequence or mapping as a key: its value follows.
-                *key = Some(("?".into(), place(&span.start)));
+                *key = Some(("?".into(), marker_position(&span.start)));
                 return None;
             }
-            Some(Open::Key) => return None,
+            Some(OpenCollection::Key) => return None,
         };
         let nodes = &mut self.documents.last_mut()?.nodes;
-        nodes.push(Node { parent, step, key, value: place(&span.start), null });
+        nodes.push(Node { parent, step, key, value: marker_position(&span.start), null });
         Some(nodes.len() - 1)
     }
 
-    fn finish(mut self, end: usize) -> Vec<Index> {
+    fn finish(mut self, end: usize) -> Vec<FieldIndex> {
         if let Some(last) = self.documents.last_mut() {
             last.bytes.end = end;
         }

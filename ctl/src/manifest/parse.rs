@@ -1,12 +1,12 @@
 //! Deserializes text into a [`Manifest`], checking field names and types. Every error names its field, which
 //! is looked up by the error's line and column.
 
-use super::index::{self, Index};
-use super::problem::{Place, Problem};
-use super::source::Source;
-use super::types::{ManifestKind, Metadata};
-use super::{Document, Manifest, SecretDocument, Spec, hints, secret, suggest};
-use dray_model::secret::Kind;
+use super::index::{self, FieldIndex};
+use super::problem::{ManifestProblem, SourcePosition};
+use super::source::ManifestFile;
+use super::types::{ManifestKind, WorkloadMetadata};
+use super::{Manifest, ManifestSpec, SecretDocument, WorkloadDocument, hints, secret, suggest};
+use dray_model::secret::SecretKind;
 use dray_model::validate::Violation;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -14,39 +14,47 @@ use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
 use std::sync::Arc;
 
 /// A parsed workload, secret or config document.
-pub(super) enum Parsed {
-    Workload(Box<Document>),
+pub(super) enum ParsedDocument {
+    Workload(Box<WorkloadDocument>),
     Secret(SecretDocument),
 }
 
 /// Parses the non-empty documents of a file, in order. Fails if the file isn't valid YAML.
-pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Parsed, Vec<Problem>>>, Problem> {
+pub(super) fn documents(
+    source: &Arc<ManifestFile>,
+) -> Result<Vec<Result<ParsedDocument, Vec<ManifestProblem>>>, ManifestProblem> {
     let indices = index::documents(source)?;
     Ok(indices.into_iter().filter(|index| !index.is_empty()).map(|index| document(source, index)).collect())
 }
 
-fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Vec<Problem>> {
+fn document(source: &Arc<ManifestFile>, index: FieldIndex) -> Result<ParsedDocument, Vec<ManifestProblem>> {
     // Pad with blank lines so that errors have the line numbers of the whole file.
     let text = "\n".repeat(index.line - 1) + &source.text[index.bytes.clone()];
     let explained = |error| problems(source, &index, &error);
     // A document of unknown kind is parsed as a workload, which reports the error.
-    let kind = match read::<Head>(&text).map(|head| head.kind) {
-        Ok(ManifestKind::Secret) => Some(Kind::Secret),
-        Ok(ManifestKind::Config) => Some(Kind::Config),
+    let kind = match read::<KindHeader>(&text).map(|head| head.kind) {
+        Ok(ManifestKind::Secret) => Some(SecretKind::Secret),
+        Ok(ManifestKind::Config) => Some(SecretKind::Config),
         Ok(ManifestKind::Workload) | Err(_) => None,
     };
     if let Some(kind) = kind {
-        let checked = read::<secret::Written>(&text).map_err(explained)?.check(kind);
-        let problem =
-            |wrong: Violation| Problem::at(source, index.place(&wrong.field), &wrong.field, &wrong.problem);
-        return checked.map(Parsed::Secret).map_err(|violation| vec![problem(violation)]);
+        let checked = read::<secret::RawSecret>(&text).map_err(explained)?.validate(kind);
+        let problem = |wrong: Violation| {
+            ManifestProblem::at(source, index.position(&wrong.field), &wrong.field, &wrong.problem)
+        };
+        return checked.map(ParsedDocument::Secret).map_err(|violation| vec![problem(violation)]);
     }
-    let Written { api_version, kind, metadata, mut spec, status } = read(&text).map_err(explained)?;
+    let RawWorkload { api_version, kind, metadata, mut spec, status } = read(&text).map_err(explained)?;
     for container in spec.0.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
         container.name.clone_from(&metadata.name);
     }
     let manifest = Manifest { api_version, kind, metadata, spec };
-    Ok(Parsed::Workload(Box::new(Document { manifest, status, source: Arc::clone(source), index })))
+    Ok(ParsedDocument::Workload(Box::new(WorkloadDocument {
+        manifest,
+        status,
+        source: Arc::clone(source),
+        index,
+    })))
 }
 
 /// Deserializes a document. Enum values may be written in any case: each one that serde rejects is respelled, and the
@@ -72,15 +80,22 @@ fn respelled(text: &str, error: &Error) -> Option<String> {
     is_here.then(|| before.to_owned() + &rest.replacen(variant, canonical, 1))
 }
 
-fn place_of(error: &Error) -> Option<Place> {
+fn place_of(error: &Error) -> Option<SourcePosition> {
     let count = |number| usize::try_from(number).unwrap_or(1).max(1);
-    error.location().map(|location| Place { line: count(location.line()), column: count(location.column()) })
+    error
+        .location()
+        .map(|location| SourcePosition { line: count(location.line()), column: count(location.column()) })
 }
 
 /// The parser stops at its first error. Adds every field that has a hint, so that one attempt shows them all.
-fn problems(source: &Source, index: &Index, error: &Error) -> Vec<Problem> {
+fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<ManifestProblem> {
     let hinted = index.keys().filter_map(|(path, place)| {
-        Some(Problem::at(source, place, &path, &format!("unknown field; {}", hints::for_field(&path)?)))
+        Some(ManifestProblem::at(
+            source,
+            place,
+            &path,
+            &format!("unknown field; {}", hints::for_field(&path)?),
+        ))
     });
     let first = explain(source, index, error);
     std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
@@ -88,7 +103,7 @@ fn problems(source: &Source, index: &Index, error: &Error) -> Vec<Problem> {
 
 /// The `kind` field alone, which determines how the rest of the document is parsed.
 #[derive(Deserialize)]
-struct Head {
+struct KindHeader {
     kind: ManifestKind,
 }
 
@@ -96,19 +111,19 @@ struct Head {
 /// the version it read.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct Written {
+struct RawWorkload {
     api_version: String,
     kind: ManifestKind,
-    metadata: Metadata,
-    spec: Spec,
+    metadata: WorkloadMetadata,
+    spec: ManifestSpec,
     #[serde(default)]
-    status: Status,
+    status: ManifestStatus,
 }
 
 /// The part of `status` in `get -o yaml` output that identifies the stored version. Other status fields are
 /// ignored.
 #[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct Status {
+pub(crate) struct ManifestStatus {
     /// Version tag that changes with every write to the workload.
     #[serde(default)]
     pub(crate) etag: String,
@@ -137,14 +152,14 @@ fn options() -> serde_saphyr::Options {
 }
 
 /// Converts a parser error into a user-facing problem that names the field.
-fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
+fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> ManifestProblem {
     let error = innermost(error);
-    let place = place_of(error).unwrap_or(Place { line: index.line, column: 1 });
+    let place = place_of(error).unwrap_or(SourcePosition { line: index.line, column: 1 });
     let value = || index.field_of_value(place).unwrap_or_default();
     let (field, problem) = match error {
         Error::SerdeUnknownField { field, expected, .. } => {
             let path = index.field_of_key(place).unwrap_or_else(|| field.clone());
-            let advice = hints::for_field(&path).map_or_else(|| meant(field, expected), String::from);
+            let advice = hints::for_field(&path).map_or_else(|| hint(field, expected), String::from);
             (path, format!("unknown field; {advice}"))
         }
         Error::SerdeMissingField { field, .. } => return missing(source, index, place, field),
@@ -154,7 +169,7 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
         }
         Error::SerdeUnknownVariant { variant, expected, .. } => {
             let advice =
-                hints::for_value(&value(), variant).map_or_else(|| meant(variant, expected), String::from);
+                hints::for_value(&value(), variant).map_or_else(|| hint(variant, expected), String::from);
             (value(), format!("unknown value {variant:?}; {advice}"))
         }
         Error::SerdeInvalidType { unexpected, expected, .. }
@@ -162,31 +177,33 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
             (value(), format!("expected {expected}, got {unexpected}"))
         }
         Error::InvalidScalar { .. } if source.ends_at(place) => (value(), "missing value".into()),
-        Error::InvalidScalar { ty, .. } => (value(), format!("expected {}", scalar(ty))),
-        Error::Unexpected { expected, .. } => (value(), format!("expected {}", shape(expected))),
+        Error::InvalidScalar { ty, .. } => (value(), format!("expected {}", describe_scalar(ty))),
+        Error::Unexpected { expected, .. } => (value(), format!("expected {}", describe_shape(expected))),
         Error::NullIntoString { .. } => (value(), "missing value; use \"\" for an empty string".into()),
         Error::Message { msg, .. } => (value(), msg.clone()),
         other => (value(), UserMessageFormatter.format_message(other).into_owned()),
     };
     let is_wrong_type = matches!(error, Error::SerdeInvalidType { .. } | Error::Unexpected { .. });
     match hints::example(&field).filter(|_| is_wrong_type) {
-        Some(example) => Problem::at(source, place, &field, &format!("{problem}; for example `{example}`")),
-        None => Problem::at(source, place, &field, &problem),
+        Some(example) => {
+            ManifestProblem::at(source, place, &field, &format!("{problem}; for example `{example}`"))
+        }
+        None => ManifestProblem::at(source, place, &field, &problem),
     }
 }
 
 /// Builds the problem for a missing required field, positioned at the mapping that should contain it.
-fn missing(source: &Source, index: &Index, place: Place, field: &str) -> Problem {
+fn missing(source: &ManifestFile, index: &FieldIndex, place: SourcePosition, field: &str) -> ManifestProblem {
     let parent = match index.field_of_key(place) {
         Some(key) => index::parent(&key).to_owned(),
         None => index.field_of_value(place).unwrap_or_default(),
     };
     let path = if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") };
-    Problem::at(source, index.place(&parent), &path, "missing required field")
+    ManifestProblem::at(source, index.position(&parent), &path, "missing required field")
 }
 
 /// Describes a Rust scalar type in user-facing terms.
-fn scalar(ty: &str) -> &str {
+fn describe_scalar(ty: &str) -> &str {
     match ty {
         "u16" => "an integer from 0 to 65535",
         "u32" | "u64" => "a non-negative integer",
@@ -196,7 +213,7 @@ fn scalar(ty: &str) -> &str {
 }
 
 /// Describes an expected YAML construct in user-facing terms.
-fn shape(expected: &str) -> &str {
+fn describe_shape(expected: &str) -> &str {
     match expected {
         "string scalar" => "a single value",
         "sequence start" => "a list: one `- item` per line, or [item, item]",
@@ -214,7 +231,7 @@ fn innermost(error: &Error) -> &Error {
 }
 
 /// Returns a "did you mean" hint for a misspelled name, or else lists all valid names.
-fn meant(written: &str, known: &[&str]) -> String {
+fn hint(written: &str, known: &[&str]) -> String {
     match suggest::nearest(written, known) {
         Some(name) => format!("did you mean {name:?}?"),
         None => format!("expected one of: {}", known.join(", ")),

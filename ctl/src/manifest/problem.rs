@@ -1,12 +1,12 @@
 //! User-facing manifest errors, with file position, field path and source snippet.
 
-use super::source::Source;
+use super::source::ManifestFile;
 use crate::output::escape::printable;
 use std::fmt;
 
 /// A 1-based line and column in a manifest file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct SourcePosition {
     pub(crate) line: usize,
     /// Counted in characters, not bytes.
     pub(crate) column: usize,
@@ -14,7 +14,7 @@ pub(crate) struct Place {
 
 /// One parse or validation error in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Problem {
+pub(crate) struct ManifestProblem {
     /// `file`, or `file:line:column`.
     at: String,
     /// The field path; empty if the problem concerns the whole file.
@@ -23,28 +23,33 @@ pub(crate) struct Problem {
     snippet: Option<String>,
 }
 
-impl Problem {
+impl ManifestProblem {
     /// Creates a problem that concerns a whole file.
-    pub(super) fn of(name: &str, problem: &str) -> Problem {
-        Problem { at: name.into(), field: String::new(), problem: problem.into(), snippet: None }
+    pub(super) fn in_file(name: &str, problem: &str) -> ManifestProblem {
+        ManifestProblem { at: name.into(), field: String::new(), problem: problem.into(), snippet: None }
     }
 
     /// Creates a problem in a Compose file. It has no source snippet, because Compose files often contain
     /// passwords.
-    pub(crate) fn in_compose(place: &dray_compose::Place, problem: &str) -> Problem {
+    pub(crate) fn in_compose(place: &dray_compose::SourceLocation, problem: &str) -> ManifestProblem {
         let at = match place.line {
             0 => place.file.name.clone(),
             line => format!("{}:{line}:{}", place.file.name, place.column),
         };
-        Problem { at, field: place.field.clone(), problem: problem.into(), snippet: None }
+        ManifestProblem { at, field: place.field.clone(), problem: problem.into(), snippet: None }
     }
 
     /// Creates a problem at a line and column of a manifest file.
-    pub(super) fn at(source: &Source, place: Place, field: &str, problem: &str) -> Problem {
-        if let Some(manifest) = &source.made_from {
-            return Problem::in_compose(manifest.origin(field), problem);
+    pub(super) fn at(
+        source: &ManifestFile,
+        place: SourcePosition,
+        field: &str,
+        problem: &str,
+    ) -> ManifestProblem {
+        if let Some(manifest) = &source.compose_origin {
+            return ManifestProblem::in_compose(manifest.origin(field), problem);
         }
-        Problem {
+        ManifestProblem {
             at: format!("{}:{}:{}", source.name, place.line, place.column),
             field: field.into(),
             problem: problem.into(),
@@ -56,24 +61,24 @@ impl Problem {
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ManifestProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.at)?;
         if !self.field.is_empty() {
-            write!(f, "{}: ", shortened(&self.field))?;
+            write!(f, "{}: ", sanitize(&self.field))?;
         }
-        write!(f, "{}", shortened(&self.problem))?;
+        write!(f, "{}", sanitize(&self.problem))?;
         self.snippet.as_ref().map_or(Ok(()), |snippet| write!(f, "\n{snippet}"))
     }
 }
 
 /// All problems in the manifests passed to one command. The cluster is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Problems(pub(crate) Vec<Problem>);
+pub(crate) struct ManifestProblems(pub(crate) Vec<ManifestProblem>);
 
-impl std::error::Error for Problems {}
+impl std::error::Error for ManifestProblems {}
 
-impl fmt::Display for Problems {
+impl fmt::Display for ManifestProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Maximum number of problems to print.
         const SHOWN: usize = 20;
@@ -89,11 +94,11 @@ impl fmt::Display for Problems {
 }
 
 /// Renders a source line with carets under the problem's column. Long lines are cropped.
-fn snippet(line: &str, place: Place) -> String {
+fn snippet(line: &str, place: SourcePosition) -> String {
     const WIDTH: usize = 100;
     let first = place.column.saturating_sub(WIDTH / 2).max(1);
     let shown: String = line.chars().skip(first - 1).take(WIDTH).collect();
-    let shown = shortened(&shown.replace('\t', " "));
+    let shown = sanitize(&shown.replace('\t', " "));
     let number = place.line.to_string();
     let mark = " ".repeat(place.column - first);
     let length = word_length(line, place.column);
@@ -107,7 +112,7 @@ fn word_length(line: &str, column: usize) -> usize {
 }
 
 /// Replaces terminal control characters and truncates long text.
-fn shortened(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     const LENGTH: usize = 400;
     let mut short = printable(&text.chars().take(LENGTH).collect::<String>(), "\n");
     if text.chars().nth(LENGTH).is_some() {

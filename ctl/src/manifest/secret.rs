@@ -3,7 +3,7 @@
 use super::API_VERSION;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use dray_model::secret::{Entries, Kind, SecretId};
+use dray_model::secret::{SecretEntries, SecretId, SecretKind};
 use dray_model::validate::{Violation, secret_violations};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -15,7 +15,7 @@ use std::fmt;
 pub(crate) struct SecretDocument {
     pub(crate) id: SecretId,
     /// Keys and their plaintext values.
-    pub(crate) entries: Entries,
+    pub(crate) entries: SecretEntries,
 }
 
 impl fmt::Debug for SecretDocument {
@@ -27,7 +27,7 @@ impl fmt::Debug for SecretDocument {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub(super) struct Written {
+pub(super) struct RawSecret {
     api_version: String,
     #[serde(rename = "kind")]
     _kind: IgnoredAny,
@@ -44,13 +44,14 @@ struct Metadata {
     name: String,
 }
 
-impl Written {
+impl RawSecret {
     /// Decodes and validates the values, returning the first violation as the error.
-    pub(super) fn check(self, kind: Kind) -> Result<SecretDocument, Violation> {
+    pub(super) fn validate(self, kind: SecretKind) -> Result<SecretDocument, Violation> {
         if self.api_version != API_VERSION {
             return Err(Violation { field: "apiVersion".into(), problem: format!("must be {API_VERSION}") });
         }
-        let mut entries: Entries = self.data.into_iter().map(|(key, text)| (key, text.into())).collect();
+        let mut entries: SecretEntries =
+            self.data.into_iter().map(|(key, text)| (key, text.into())).collect();
         for (key, text) in self.binary_data {
             let wrong =
                 |problem: &str| Violation { field: format!("binaryData.{key}"), problem: problem.into() };

@@ -1,12 +1,12 @@
-//! Finds the files passed with `-f` and reads at most [`LIMIT`] bytes of each.
+//! Finds the files passed with `-f` and reads at most [`MANIFEST_SIZE_MAX`] bytes of each.
 
-use super::problem::{Place, Problem};
+use super::problem::{ManifestProblem, SourcePosition};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a manifest file, in bytes.
-const LIMIT: u64 = 4 << 20;
+const MANIFEST_SIZE_MAX: u64 = 4 << 20;
 /// The argument of `-f` that means standard input.
 const STDIN: &str = "-";
 /// File extensions that are read when `-f` names a directory.
@@ -14,17 +14,17 @@ const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// The name and contents of a manifest file.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct ManifestFile {
     /// The path as the user gave it, or `stdin`.
     pub(crate) name: String,
     pub(crate) text: String,
     /// Set if the text was generated from a Compose file. Problems then point at lines of the Compose file.
-    pub(crate) made_from: Option<dray_compose::Manifest>,
+    pub(crate) compose_origin: Option<dray_compose::Manifest>,
 }
 
-impl Source {
+impl ManifestFile {
     /// Whether the rest of the line from `place` is empty or only a comment.
-    pub(super) fn ends_at(&self, place: Place) -> bool {
+    pub(super) fn ends_at(&self, place: SourcePosition) -> bool {
         let rest: String = self.line(place.line).unwrap_or_default().chars().skip(place.column - 1).collect();
         let rest = rest.trim_start_matches([':', ' ']);
         rest.is_empty() || rest.starts_with('#')
@@ -47,7 +47,7 @@ impl Source {
 }
 
 /// Reads each `-f` argument: a file, a directory, or `-` for standard input.
-pub(super) fn read(files: &[String]) -> (Vec<Source>, Vec<Problem>) {
+pub(super) fn read(files: &[String]) -> (Vec<ManifestFile>, Vec<ManifestProblem>) {
     let (mut sources, mut problems) = (Vec::new(), Vec::new());
     for name in files {
         let paths = match paths(name) {
@@ -59,13 +59,13 @@ pub(super) fn read(files: &[String]) -> (Vec<Source>, Vec<Problem>) {
         };
         for path in paths {
             let (shown, text) = if name == STDIN {
-                (shown(name).to_owned(), read_all("stdin", io::stdin()))
+                (display_name(name).to_owned(), read_all("stdin", io::stdin()))
             } else {
                 let shown = path.display().to_string();
                 (shown.clone(), read_file(&shown, &path))
             };
             match text {
-                Ok(text) => sources.push(Source { name: shown, text, made_from: None }),
+                Ok(text) => sources.push(ManifestFile { name: shown, text, compose_origin: None }),
                 Err(problem) => problems.push(problem),
             }
         }
@@ -74,12 +74,12 @@ pub(super) fn read(files: &[String]) -> (Vec<Source>, Vec<Problem>) {
 }
 
 /// Returns the name that messages use for a `-f` argument.
-pub(super) fn shown(name: &str) -> &str {
+pub(super) fn display_name(name: &str) -> &str {
     if name == STDIN { "stdin" } else { name }
 }
 
 /// Expands a `-f` argument to file paths, in alphabetical order.
-fn paths(name: &str) -> Result<Vec<PathBuf>, Problem> {
+fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     let path = Path::new(name);
     if name == STDIN || !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -89,8 +89,8 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, Problem> {
     if !compose_files.is_empty() {
         return Ok(compose_files);
     }
-    let entries =
-        std::fs::read_dir(path).map_err(|cause| Problem::of(name, &format!("failed to list directory: {cause}")))?;
+    let entries = std::fs::read_dir(path)
+        .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to list directory: {cause}")))?;
     let manifest = |path: &PathBuf| {
         let extension = path.extension().and_then(|extension| extension.to_str());
         path.is_file() && extension.is_some_and(|extension| EXTENSIONS.contains(&extension))
@@ -98,31 +98,32 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, Problem> {
     let mut found: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(manifest).collect();
     found.sort();
     if found.is_empty() {
-        return Err(Problem::of(name, "directory contains no *.yaml, *.yml or *.json files"));
+        return Err(ManifestProblem::in_file(name, "directory contains no *.yaml, *.yml or *.json files"));
     }
     Ok(found)
 }
 
-fn read_file(name: &str, path: &Path) -> Result<String, Problem> {
-    let file = File::open(path).map_err(|cause| Problem::of(name, &format!("failed to open file: {cause}")))?;
+fn read_file(name: &str, path: &Path) -> Result<String, ManifestProblem> {
+    let file = File::open(path)
+        .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to open file: {cause}")))?;
     read_all(name, file)
 }
 
-fn read_all(name: &str, from: impl Read) -> Result<String, Problem> {
+fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
     let mut bytes = Vec::new();
-    from.take(LIMIT + 1)
+    from.take(MANIFEST_SIZE_MAX + 1)
         .read_to_end(&mut bytes)
-        .map_err(|cause| Problem::of(name, &format!("failed to read: {cause}")))?;
-    if bytes.len() as u64 > LIMIT {
-        return Err(Problem::of(
+        .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to read: {cause}")))?;
+    if bytes.len() as u64 > MANIFEST_SIZE_MAX {
+        return Err(ManifestProblem::in_file(
             name,
-            &format!("file exceeds the manifest size limit of {} MiB", LIMIT >> 20),
+            &format!("file exceeds the manifest size limit of {} MiB", MANIFEST_SIZE_MAX >> 20),
         ));
     }
     let text = String::from_utf8(bytes).map_err(|error| {
         let line =
             error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|b| **b == b'\n').count() + 1;
-        Problem::of(&format!("{name}:{line}"), "invalid UTF-8")
+        ManifestProblem::in_file(&format!("{name}:{line}"), "invalid UTF-8")
     })?;
     // Some editors start a file with a byte order mark.
     Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))

@@ -10,12 +10,12 @@ use dray_model::duration;
 use dray_model::health::{Health, Probe};
 use dray_model::ids::WorkloadName;
 use dray_model::job::{self as job_policy, CronPolicy, JobPolicy};
-use dray_model::placement::{Affinity, Autoscaling, Counted, TopologySpread};
+use dray_model::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use dray_model::resources::{self, CpuMillis, MemoryBytes};
 use dray_model::spec::{self, Labels};
 use dray_model::update;
 use dray_model::{image, is_default, sandbox, secret};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,12 +24,12 @@ use std::time::Duration;
 /// A workload spec that serializes in manifest syntax.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Spec(#[serde(with = "WorkloadSpec")] pub(crate) spec::WorkloadSpec);
+pub(crate) struct ManifestSpec(#[serde(with = "WorkloadSpec")] pub(crate) spec::WorkloadSpec);
 
-impl TryFrom<wire::WorkloadSpec> for Spec {
-    type Error = Invalid;
-    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, Invalid> {
-        spec.try_into().map(Spec)
+impl TryFrom<wire::WorkloadSpec> for ManifestSpec {
+    type Error = ValidationError;
+    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, ValidationError> {
+        spec.try_into().map(ManifestSpec)
     }
 }
 
@@ -57,7 +57,7 @@ macro_rules! list {
 
 list!(containers, spec::Container, "Container");
 list!(env, spec::EnvVar, "sources::variable");
-list!(files, secret::File, "sources::file");
+list!(files, secret::SecretFile, "sources::file");
 list!(tmpfs, sandbox::Tmpfs, "Tmpfs");
 list!(ports, spec::Port, "Port");
 list!(volumes, spec::VolumeMount, "VolumeMount");
@@ -244,8 +244,8 @@ struct Template {
     topology_spread: Vec<TopologySpread>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     tolerations: BTreeSet<String>,
-    #[serde(default, skip_serializing_if = "Counted::is_empty")]
-    counted_resources: Counted,
+    #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
+    counted_resources: CountedResources,
     #[serde(default, skip_serializing_if = "is_default")]
     share_process_namespace: bool,
 }
@@ -304,7 +304,7 @@ struct Container {
     #[serde(default, with = "SecurityContext", skip_serializing_if = "is_default")]
     security_context: sandbox::SecurityContext,
     #[serde(default, with = "files", skip_serializing_if = "is_default")]
-    files: Vec<secret::File>,
+    files: Vec<secret::SecretFile>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -558,7 +558,7 @@ enum ConcurrencyPolicy {
 )]
 struct UpdatePolicy {
     #[serde(with = "Order")]
-    order: update::Order,
+    order: update::UpdateOrder,
     parallelism: u32,
     #[serde(with = "duration")]
     min_ready: Duration,
@@ -569,7 +569,7 @@ struct UpdatePolicy {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "update::Order", rename_all = "camelCase")]
+#[serde(remote = "update::UpdateOrder", rename_all = "camelCase")]
 enum Order {
     StopFirst,
     StartFirst,
@@ -594,7 +594,7 @@ enum NodeLossPolicy {
 mod tests {
     use super::*;
     use crate::output::yaml;
-    use dray_model::health::{Check, Scheme};
+    use dray_model::health::{ProbeCheck, Scheme};
 
     fn job() -> JobPolicy {
         let (active_deadline, ttl_after_finished) =
@@ -617,10 +617,10 @@ mod tests {
         sandbox::SecurityContext { no_new_privileges: true, read_only_root_filesystem: true, capabilities }
     }
 
-    fn file() -> secret::File {
+    fn file() -> secret::SecretFile {
         let (source, on_change) =
-            (secret::Source::new(secret::Kind::Config, "site"), secret::OnChange::Update);
-        secret::File { path: "/etc/site".into(), source, mode: 0o440, uid: 1, gid: 2, on_change }
+            (secret::SecretRef::new(secret::SecretKind::Config, "site"), secret::OnChange::Update);
+        secret::SecretFile { path: "/etc/site".into(), source, mode: 0o440, uid: 1, gid: 2, on_change }
     }
 
     fn container() -> spec::Container {
@@ -639,7 +639,7 @@ mod tests {
                 spec::EnvVar {
                     name: "A".into(),
                     value: String::new(),
-                    source: Some(secret::Source::new(secret::Kind::Secret, "a/b")),
+                    source: Some(secret::SecretRef::new(secret::SecretKind::Secret, "a/b")),
                 },
             ],
             is_init: true,
@@ -680,8 +680,8 @@ mod tests {
                 read_only: true,
             }],
             healthcheck: Some(healthcheck()),
-            readiness_probe: Some(Probe::new(Check::Tcp { port: 80 })),
-            liveness_probe: Some(Probe::new(Check::Exec { command: vec!["true".into()] })),
+            readiness_probe: Some(Probe::new(ProbeCheck::Tcp { port: 80 })),
+            liveness_probe: Some(Probe::new(ProbeCheck::Exec { command: vec!["true".into()] })),
         }
     }
 
@@ -696,7 +696,12 @@ mod tests {
             timeout: Duration::from_secs(1),
             failure_threshold: 5,
             start_period: Duration::ZERO,
-            ..Probe::new(Check::Http { port: 80, path: "/healthz".into(), scheme: Scheme::Https, headers })
+            ..Probe::new(ProbeCheck::Http {
+                port: 80,
+                path: "/healthz".into(),
+                scheme: Scheme::Https,
+                headers,
+            })
         })
     }
 
@@ -750,7 +755,7 @@ mod tests {
             .unwrap(),
             host_aliases: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {
-                order: update::Order::StartFirst,
+                order: update::UpdateOrder::StartFirst,
                 parallelism: 2,
                 min_ready: Duration::ZERO,
                 progress_deadline: Duration::from_secs(90),
@@ -760,10 +765,10 @@ mod tests {
     }
 
     #[test]
-    fn every_field_survives_a_manifest_and_the_wire() {
-        let read: Spec = serde_saphyr::from_str(&yaml(&Spec(full())).unwrap()).unwrap();
+    fn spec_round_trips_through_yaml_and_protobuf() {
+        let read: ManifestSpec = serde_saphyr::from_str(&yaml(&ManifestSpec(full())).unwrap()).unwrap();
         assert_eq!(read.0, full());
-        let received = Spec::try_from(wire::WorkloadSpec::from(read.0)).unwrap();
+        let received = ManifestSpec::try_from(wire::WorkloadSpec::from(read.0)).unwrap();
         assert_eq!(received.0, full());
     }
 }

@@ -19,7 +19,7 @@ mod tests {
     use super::nearest;
 
     #[test]
-    fn near_names() {
+    fn suggests_closest_name() {
         let known = ["replicas", "template", "kind", "migration", "onNodeLoss"];
         for (written, meant) in [
             ("replcas", Some("replicas")),

@@ -22,7 +22,7 @@ spec:
 
 /// Writes `files` to a temporary directory and loads `arguments` from it. Paths in errors are relative to
 /// that directory.
-fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Document>, String> {
+fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<WorkloadDocument>, String> {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
         let path = dir.path().join(name);
@@ -31,26 +31,27 @@ fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Document
     }
     let arguments: Vec<String> =
         arguments.iter().map(|name| dir.path().join(name).display().to_string()).collect();
-    let shown = |problems: Problems| problems.to_string().replace(&format!("{}/", dir.path().display()), "");
+    let shown =
+        |problems: ManifestProblems| problems.to_string().replace(&format!("{}/", dir.path().display()), "");
     load(&arguments, &Default::default()).map(|all| all.workloads).map_err(shown)
 }
 
-fn load_text(text: &str) -> Result<Vec<Document>, String> {
+fn load_text(text: &str) -> Result<Vec<WorkloadDocument>, String> {
     load_files(&[("a.yaml", text)], &["a.yaml"])
 }
 
-fn names(documents: &[Document]) -> Vec<&str> {
+fn names(documents: &[WorkloadDocument]) -> Vec<&str> {
     documents.iter().map(|document| document.manifest.metadata.name.as_str()).collect()
 }
 
 #[test]
-fn a_status_is_passed_over() {
+fn status_is_ignored() {
     let documents = load_text(&format!("{GOOD}status: {{running: 1, more: [x]}}\n")).unwrap();
     assert_eq!(documents[0].manifest, load_text(GOOD).unwrap()[0].manifest);
 }
 
 /// Invalid manifests: text to replace in `GOOD`, its replacement, and the expected first line of the error.
-const REFUSED: &[(&str, &str, &str)] = &[
+const INVALID_CASES: &[(&str, &str, &str)] = &[
     // Unknown and missing fields.
     ("  replicas: 1", "  replcas: 1", "7:3: spec.replcas: unknown field; did you mean \"replicas\"?"),
     (
@@ -182,8 +183,8 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn each_problem_has_file_line_column_and_field() {
-    for (line, with, expected) in REFUSED {
+fn errors_name_file_position_and_field() {
+    for (line, with, expected) in INVALID_CASES {
         let problem = load_text(&GOOD.replace(line, with)).expect_err(expected);
         assert_eq!(problem.lines().next(), Some(format!("a.yaml:{expected}").as_str()), "\n{problem}");
     }
@@ -244,7 +245,7 @@ fn problems_in_init_containers_have_their_own_path() {
 }
 
 #[test]
-fn a_problem_shows_its_line() {
+fn error_shows_source_snippet() {
     let problem = load_text(&GOOD.replace("replicas: 1", "replcas: 1 \u{1b}[31m")).unwrap_err();
     assert!(!problem.contains('\u{1b}'), "{problem}");
     let problem = load_text(&GOOD.replace("replicas", "replcas")).unwrap_err();
@@ -253,7 +254,7 @@ fn a_problem_shows_its_line() {
 }
 
 #[test]
-fn a_long_line_is_cropped_around_the_problem() {
+fn long_snippet_is_cropped() {
     let filler = "x".repeat(1_000_000);
     let problem = load_text(&format!("{{apiVersion: dray/v1, {filler}: 1}}")).unwrap_err();
     assert!(problem.len() < 2_000, "{}", problem.len());
@@ -262,7 +263,7 @@ fn a_long_line_is_cropped_around_the_problem() {
 }
 
 #[test]
-fn several_documents_keep_their_order_and_lines() {
+fn multi_document_file_keeps_order_and_line_numbers() {
     let second = GOOD.replace("name: redis", "name: web");
     let text = format!("# head\n{GOOD}---\n---\n# only a comment\n---\n{second}...\n");
     let documents = load_text(&text).unwrap();
@@ -274,7 +275,7 @@ fn several_documents_keep_their_order_and_lines() {
 }
 
 #[test]
-fn all_problems_of_all_documents_are_told() {
+fn reports_errors_from_all_files() {
     let bad = GOOD.replace("replicas: 1", "replicas: x").replace("name: redis", "name: web");
     let worse = GOOD.replace("redis:7", "\"\"").replace("name: redis", "name: Web");
     let problem = load_files(&[("a.yaml", &bad), ("b.yml", GOOD), ("c.json", &worse)], &["."]).unwrap_err();
@@ -285,14 +286,14 @@ fn all_problems_of_all_documents_are_told() {
 }
 
 #[test]
-fn a_name_may_be_used_once() {
+fn rejects_duplicate_workload_name() {
     let problem = load_files(&[("a.yaml", GOOD), ("b.yaml", GOOD)], &["a.yaml", "b.yaml"]).unwrap_err();
     let expected = "b.yaml:4:3: metadata.name: \"redis\" is already defined at a.yaml:4";
     assert!(problem.starts_with(expected), "{problem}");
 }
 
 #[test]
-fn a_directory_is_read_in_order() {
+fn directory_is_read_alphabetically() {
     let named = |name: &str| GOOD.replace("name: redis", &format!("name: {name}"));
     let (b, a, j) = (named("b"), named("a"), named("j"));
     let json = serde_json::to_string(&load_text(&j).unwrap()[0].manifest).unwrap();
@@ -309,7 +310,7 @@ fn a_directory_is_read_in_order() {
 }
 
 #[test]
-fn what_cannot_be_read_is_said_without_a_line() {
+fn reports_empty_and_unreadable_files() {
     assert!(load_text("").unwrap_err().contains("a.yaml: no manifests found"));
     assert!(load_text("# nothing\n---\n---\n").unwrap_err().contains("no manifests found"));
     let problem = load_files(&[], &["none.yaml"]).unwrap_err();
@@ -322,7 +323,7 @@ fn what_cannot_be_read_is_said_without_a_line() {
 }
 
 #[test]
-fn a_huge_file_is_refused_without_reading_it() {
+fn rejects_oversized_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::File::create(&path).unwrap().set_len(100 << 30).unwrap();
@@ -331,12 +332,12 @@ fn a_huge_file_is_refused_without_reading_it() {
 }
 
 #[test]
-fn what_would_blow_up_is_refused_quickly() {
+fn rejects_yaml_bombs_quickly() {
     let bomb: String =
         (1..30).map(|i| format!("a{i}: &a{i} [{}]\n", vec![format!("*a{}", i - 1); 9].join(","))).collect();
     let bomb = format!("a0: &a0 [x,x,x,x,x,x,x,x,x]\n{bomb}");
     let labels = "metadata:\n  name: redis\n  labels: {a: &x b, c: *x}";
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     for text in [
         format!("{bomb}{GOOD}"),
         "[".repeat(1_000_000),
@@ -348,13 +349,13 @@ fn what_would_blow_up_is_refused_quickly() {
         let problem = load_text(&text).unwrap_err();
         assert!(problem.starts_with("a.yaml:"), "{problem:.200}");
     }
-    assert!(began.elapsed() < std::time::Duration::from_secs(20), "{:?}", began.elapsed());
+    assert!(started.elapsed() < std::time::Duration::from_secs(20), "{:?}", started.elapsed());
     // Ordinary use of an alias is accepted.
     assert!(load_text(&GOOD.replace("metadata:\n  name: redis", labels)).is_ok());
 }
 
 #[test]
-fn the_scheduler_s_problems_get_lines_too() {
+fn server_side_errors_get_positions() {
     let documents = load_text(GOOD).unwrap();
     for (field, line) in [
         ("spec.template.containers[0].image", "a.yaml:11:9"),
@@ -368,7 +369,7 @@ fn the_scheduler_s_problems_get_lines_too() {
 }
 
 #[test]
-fn the_examples_are_good() {
+fn examples_are_valid() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     load(&[examples.display().to_string()], &Default::default()).unwrap();
 }
@@ -394,7 +395,7 @@ const CHECKS: [&str; 4] = ["http", "tcp", "exec", "grpc"];
 
 /// Adds an unknown field to each mapping, and takes the list of valid fields from the resulting error.
 #[test]
-fn the_page_about_manifests_has_every_field() {
+fn manifest_reference_covers_every_field() {
     // The first manifest is a service. The others show fields that services don't have.
     let manifests = crate::cmd::explain::manifest().split("\n---\n");
     let manifests: Vec<serde_json::Value> =
@@ -428,7 +429,7 @@ fn the_page_about_manifests_has_every_field() {
 }
 
 #[test]
-fn the_page_about_manifests_shows_the_defaults() {
+fn manifest_reference_shows_defaults() {
     fn check(default: &serde_json::Value, shown: &serde_json::Value, place: &str) {
         match default {
             serde_json::Value::Object(fields) => {
@@ -451,7 +452,7 @@ fn the_page_about_manifests_shows_the_defaults() {
 }
 
 #[test]
-fn no_problem_with_a_secret_shows_its_value() {
+fn errors_never_leak_secret_values() {
     for (body, problem) in [
         ("dta: {a: hunter2}", "a.yaml:4:1: dta: unknown field"),
         ("data: hunter2", "a.yaml:4:7: data: expected a mapping"),
@@ -460,8 +461,9 @@ fn no_problem_with_a_secret_shows_its_value() {
         ("binaryData: {a: hunter2}", "binaryData.a: invalid base64"),
         ("data: {a: hunter2}\nbinaryData: {a: AAAA}", "binaryData.a: key is also set in `data`"),
     ] {
-        let said = load_text(&format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\n{body}\n"))
-            .unwrap_err();
-        assert!(said.contains(problem) && !said.contains("hunter2"), "{said}");
+        let message =
+            load_text(&format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\n{body}\n"))
+                .unwrap_err();
+        assert!(message.contains(problem) && !message.contains("hunter2"), "{message}");
     }
 }

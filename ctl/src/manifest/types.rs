@@ -1,6 +1,6 @@
 //! The top-level fields of a manifest: API version, kind and metadata.
 
-use super::Spec;
+use super::ManifestSpec;
 use dray_model::spec::Labels;
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +14,8 @@ pub(crate) struct Manifest {
     /// Always [`API_VERSION`].
     pub(crate) api_version: String,
     pub(crate) kind: ManifestKind,
-    pub(crate) metadata: Metadata,
-    pub(crate) spec: Spec,
+    pub(crate) metadata: WorkloadMetadata,
+    pub(crate) spec: ManifestSpec,
 }
 
 /// The kind of object that a manifest defines.
@@ -31,7 +31,7 @@ pub(crate) enum ManifestKind {
 /// The name and the labels of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Metadata {
+pub(crate) struct WorkloadMetadata {
     pub(crate) name: String,
     /// Labels by which users select workloads and tasks.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]

@@ -1,13 +1,13 @@
 //! Display of checkpoints: point-in-time snapshots of a task's state.
 
-use super::{ApiObject, Cells, Facts, Interest, Kind};
-use crate::manifest::Spec;
-use crate::output::describe::{fields, section, when};
+use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
+use crate::manifest::ManifestSpec;
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::enum_name::{self, title};
 use crate::output::escape::printable;
 use crate::output::migration::reason;
 use crate::output::table::pairs;
-use crate::output::text::{age, bytes, known, micros, rfc3339};
-use crate::output::word::{self, title};
+use crate::output::text::{age, bytes, if_known, micros, rfc3339};
 use crate::output::yaml;
 use dray_model::spec::Labels;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
@@ -15,13 +15,13 @@ use dray_proto::v1::{self as wire, CheckpointPhase, DeleteCheckpointRequest};
 use serde::Serialize;
 
 impl ApiObject for wire::Checkpoint {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["checkpoint", "checkpoints", "cp"],
             columns: &["NAME", "TASK", "PHASE", "SIZE", "FREEZE", "NODES", "REASON", "AGE"],
             wide_columns: &["BASE", "STORED ON", "MEMORY", "DURATION", "DIGEST", "FAILURE"],
-            parts: &[Kind::Event],
-            latest: 10,
+            related: &[ObjectKind::Event],
+            max_listed: 10,
             delete: Some(|channel, deletion| {
                 let (name, request_id, validate_only) =
                     (deletion.name, deletion.request_id, deletion.validate_only);
@@ -42,9 +42,9 @@ impl ApiObject for wire::Checkpoint {
         let file = self.file.as_ref();
         CheckpointView {
             name: &self.name,
-            phase: word::checkpoint_phase(self.phase()),
+            phase: enum_name::checkpoint_phase(self.phase()),
             failure: &self.failure,
-            reason: word::origin(self.reason()),
+            reason: enum_name::origin(self.reason()),
             node: &self.node,
             epoch: self.epoch,
             leave_running: self.leave_running,
@@ -55,7 +55,7 @@ impl ApiObject for wire::Checkpoint {
                 at: rfc3339(file.at_ms),
             }),
             // Statistics exist only once the checkpoint file does.
-            figures: file.and(self.figures).map(FiguresView::from),
+            stats: file.and(self.stats).map(CheckpointStatsView::from),
             holders: &self.holders,
             created_at: rfc3339(self.created_ms),
         }
@@ -68,23 +68,23 @@ impl ApiObject for wire::Checkpoint {
     fn cells(&self, now_ms: u64) -> Cells {
         let subject = self.subject.clone().unwrap_or_default();
         let file = self.file.clone().unwrap_or_default();
-        let figures = self.figures.unwrap_or_default();
+        let stats = self.stats.unwrap_or_default();
         let narrow = vec![
             self.name.clone(),
             subject.task,
             status(self),
-            known(file.size_bytes, bytes),
-            known(figures.freeze_us, micros),
+            if_known(file.size_bytes, bytes),
+            if_known(stats.freeze_us, micros),
             self.holders.len().to_string(),
-            word::origin(self.reason()).to_owned(),
+            enum_name::origin(self.reason()).to_owned(),
             age(self.created_ms, now_ms),
         ];
         let digest = file.digest.strip_prefix("sha256:").unwrap_or(&file.digest);
         let more = vec![
             subject.base,
             self.holders.join(","),
-            known(figures.memory_bytes, bytes),
-            known(figures.took_us, micros),
+            if_known(stats.memory_bytes, bytes),
+            if_known(stats.took_us, micros),
             digest.chars().take(12).collect(),
             reason(&self.failure).to_owned(),
         ];
@@ -94,7 +94,7 @@ impl ApiObject for wire::Checkpoint {
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let subject = self.subject.clone().unwrap_or_default();
         let file = self.file.clone().unwrap_or_default();
-        let goes_on = if self.leave_running { "left running" } else { "stopped" };
+        let task_outcome = if self.leave_running { "left running" } else { "stopped" };
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Task", format!("{} (revision {}, epoch {})", subject.task, subject.revision, self.epoch)),
@@ -103,36 +103,39 @@ impl ApiObject for wire::Checkpoint {
             ("Image", subject.image_digest.clone()),
             ("Status", status(self)),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Reason", word::origin(self.reason()).to_owned()),
+            ("Reason", enum_name::origin(self.reason()).to_owned()),
             ("Base", subject.base.clone()),
-            ("Task after checkpoint", if file.digest.is_empty() { String::new() } else { goes_on.to_owned() }),
+            (
+                "Task after checkpoint",
+                if file.digest.is_empty() { String::new() } else { task_outcome.to_owned() },
+            ),
             ("Source node", self.node.clone()),
-            ("Requested", when(self.created_ms, now_ms)),
-            ("Captured", when(file.at_ms, now_ms)),
-            ("Size", known(file.size_bytes, bytes)),
+            ("Requested", timestamp_with_age(self.created_ms, now_ms)),
+            ("Captured", timestamp_with_age(file.at_ms, now_ms)),
+            ("Size", if_known(file.size_bytes, bytes)),
             ("Digest", file.digest.clone()),
             ("Nodes", self.holders.join(", ")),
-            ("Statistics", figures(self)),
+            ("Statistics", checkpoint_stats(self)),
         ]);
         let log: Vec<&str> = self.failure.lines().skip(1).collect();
         if !log.is_empty() {
             text.push_str(&section("Log", &printable(&log.join("\n"), "\n\t")));
         }
         if let Some(spec) = subject.spec {
-            text.push_str(&section("Spec", &yaml(&Spec::try_from(spec)?)?));
+            text.push_str(&section("Spec", &yaml(&ManifestSpec::try_from(spec)?)?));
         }
         Ok(text)
     }
 
-    fn is_part_of(&self, kind: Kind, name: &str) -> bool {
-        kind == Kind::Task && self.subject.as_ref().is_some_and(|subject| subject.task == name)
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
+        kind == ObjectKind::Task && self.subject.as_ref().is_some_and(|subject| subject.task == name)
     }
 
-    fn interest(&self) -> Interest {
+    fn debug_priority(&self) -> DebugPriority {
         match self.phase() {
-            CheckpointPhase::Failed | CheckpointPhase::Unspecified => Interest::Failed,
-            CheckpointPhase::Taking => Interest::UnderWay,
-            CheckpointPhase::Ready => Interest::Settled,
+            CheckpointPhase::Failed | CheckpointPhase::Unspecified => DebugPriority::Failed,
+            CheckpointPhase::Taking => DebugPriority::InProgress,
+            CheckpointPhase::Ready => DebugPriority::Settled,
         }
     }
 
@@ -151,20 +154,20 @@ impl ApiObject for wire::Checkpoint {
 
 /// Formats a checkpoint's phase, with `,lost` appended if no remaining node has its file.
 fn status(checkpoint: &wire::Checkpoint) -> String {
-    let phase = title(word::checkpoint_phase(checkpoint.phase()));
+    let phase = title(enum_name::checkpoint_phase(checkpoint.phase()));
     let lost = checkpoint.phase() == CheckpointPhase::Ready && checkpoint.holders.is_empty();
     if lost { format!("{phase},lost") } else { phase }
 }
 
 /// Formats a checkpoint's statistics on one line.
-pub(crate) fn figures(checkpoint: &wire::Checkpoint) -> String {
-    let figures = checkpoint.figures.unwrap_or_default();
+pub(crate) fn checkpoint_stats(checkpoint: &wire::Checkpoint) -> String {
+    let stats = checkpoint.stats.unwrap_or_default();
     let parts = [
-        ("freeze", known(figures.freeze_us, micros)),
-        ("duration", known(figures.took_us, micros)),
-        ("memory", known(figures.memory_bytes, bytes)),
-        ("content", known(figures.content_bytes, bytes)),
-        ("file", known(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes), bytes)),
+        ("freeze", if_known(stats.freeze_us, micros)),
+        ("duration", if_known(stats.took_us, micros)),
+        ("memory", if_known(stats.memory_bytes, bytes)),
+        ("content", if_known(stats.content_bytes, bytes)),
+        ("file", if_known(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes), bytes)),
     ];
     let known = parts.iter().filter(|(_, text)| !text.is_empty());
     known.map(|(name, text)| format!("{name} {text}")).collect::<Vec<_>>().join(", ")
@@ -187,7 +190,7 @@ struct CheckpointView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<FileView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    figures: Option<FiguresView>,
+    stats: Option<CheckpointStatsView>,
     holders: &'a [String],
     created_at: String,
 }
@@ -205,7 +208,7 @@ struct SubjectView<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     base: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    spec: Option<Spec>,
+    spec: Option<ManifestSpec>,
 }
 
 #[derive(Serialize)]
@@ -218,11 +221,11 @@ struct FileView<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct FiguresView {
+struct CheckpointStatsView {
     memory_bytes: u64,
     content_bytes: u64,
     freeze_us: u64,
-    took_us: u64,
+    duration_us: u64,
 }
 
 impl<'a> From<&'a wire::CheckpointSubject> for SubjectView<'a> {
@@ -240,13 +243,13 @@ impl<'a> From<&'a wire::CheckpointSubject> for SubjectView<'a> {
     }
 }
 
-impl From<wire::CheckpointFigures> for FiguresView {
-    fn from(figures: wire::CheckpointFigures) -> Self {
-        FiguresView {
-            memory_bytes: figures.memory_bytes,
-            content_bytes: figures.content_bytes,
-            freeze_us: figures.freeze_us,
-            took_us: figures.took_us,
+impl From<wire::CheckpointStats> for CheckpointStatsView {
+    fn from(stats: wire::CheckpointStats) -> Self {
+        CheckpointStatsView {
+            memory_bytes: stats.memory_bytes,
+            content_bytes: stats.content_bytes,
+            freeze_us: stats.freeze_us,
+            duration_us: stats.took_us,
         }
     }
 }

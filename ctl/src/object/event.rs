@@ -1,10 +1,10 @@
 //! Display of events: records of what happened to other objects.
 
-use super::{Answer, ApiObject, Cells, Facts, Kind, Watch};
-use crate::client::ANSWER_BYTES;
+use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult, Watch};
+use crate::client::RESPONSE_BYTES_MAX;
 use crate::output::describe::fields;
-use crate::output::text::{age, known, rfc3339};
-use crate::output::word::{self, title};
+use crate::output::enum_name::{self, title};
+use crate::output::text::{age, if_known, rfc3339};
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{self as wire, ListRequest};
@@ -12,19 +12,19 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Event {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["event", "events", "ev"],
             columns: &["AGE", "LEVEL", "REASON", "OBJECT", "USER", "MESSAGE"],
             wide_columns: &["TIME", "FIRST SEEN", "INDEX"],
-            parts: &[],
-            latest: 20,
+            related: &[],
+            max_listed: 20,
             delete: None,
         }
     }
 
-    async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>> {
-        let mut client = ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>> {
+        let mut client = ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok(client.list_events(request).await?.map(|all| all.events))
     }
 
@@ -42,13 +42,13 @@ impl ApiObject for wire::Event {
         EventView {
             index: self.index,
             at: rfc3339(self.at_ms),
-            level: word::level(self.level()),
+            level: enum_name::level(self.level()),
             object: &self.object,
             reason: &self.reason,
             message: &self.message,
             by: &self.by,
             count: self.repeats + 1,
-            first_at: known(self.first_ms, rfc3339),
+            first_at: if_known(self.first_ms, rfc3339),
         }
     }
 
@@ -64,13 +64,13 @@ impl ApiObject for wire::Event {
         };
         let narrow = vec![
             age(self.at_ms, now_ms) + &repeated,
-            title(word::level(self.level())),
+            title(enum_name::level(self.level())),
             self.reason.clone(),
             self.object.clone(),
             self.by.clone(),
             self.message.clone(),
         ];
-        (narrow, vec![rfc3339(self.at_ms), known(self.first_ms, rfc3339), self.index.to_string()])
+        (narrow, vec![rfc3339(self.at_ms), if_known(self.first_ms, rfc3339), self.index.to_string()])
     }
 
     fn describe(&self, _: u64) -> anyhow::Result<String> {
@@ -81,8 +81,8 @@ impl ApiObject for wire::Event {
         ]))
     }
 
-    fn is_part_of(&self, kind: Kind, name: &str) -> bool {
-        self.object.strip_prefix(kind.word()).and_then(|rest| rest.strip_prefix('/')) == Some(name)
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
+        self.object.strip_prefix(kind.singular()).and_then(|rest| rest.strip_prefix('/')) == Some(name)
     }
 
     fn texts_mut(&mut self) -> Vec<&mut String> {

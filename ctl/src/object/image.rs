@@ -1,23 +1,23 @@
 //! Display of container images.
 
-use super::{Answer, ApiObject, Cells, Facts};
-use crate::client::ANSWER_BYTES;
-use crate::output::describe::{fields, when};
+use super::{ApiObject, Cells, KindInfo, RpcResult};
+use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, bytes, rfc3339};
-use dray_model::image::{name, normalised};
+use dray_model::image::{name, normalized};
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::{self as wire, DeleteImageRequest, ListRequest};
 use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Image {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["image", "images", "img"],
             columns: &["REFERENCE", "DIGEST", "SIZE", "NODES", "AGE"],
             wide_columns: &["STORED ON"],
-            parts: &[],
-            latest: usize::MAX,
+            related: &[],
+            max_listed: usize::MAX,
             delete: Some(|channel, deletion| {
                 let (reference, request_id, validate_only) =
                     (deletion.name, deletion.request_id, deletion.validate_only);
@@ -29,8 +29,8 @@ impl ApiObject for wire::Image {
         }
     }
 
-    async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>> {
-        let mut client = ImagesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>> {
+        let mut client = ImagesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok(client.list(request).await?.map(|all| all.images))
     }
 
@@ -52,7 +52,7 @@ impl ApiObject for wire::Image {
         let digest = self.digest.strip_prefix("sha256:").unwrap_or(&self.digest);
         let former = match name(&self.reference) {
             name if name == self.reference => "",
-            name if name == normalised(name) => " (former)",
+            name if name == normalized(name) => " (former)",
             _without_tag => " (by digest)",
         };
         let narrow = vec![
@@ -71,7 +71,7 @@ impl ApiObject for wire::Image {
             ("Digest", self.digest.clone()),
             ("Size", bytes(self.size_bytes)),
             ("Nodes", self.nodes.join(", ")),
-            ("Imported", when(self.imported_ms, now_ms)),
+            ("Imported", timestamp_with_age(self.imported_ms, now_ms)),
         ]))
     }
 }

@@ -1,29 +1,40 @@
 //! Display of live migrations of tasks between nodes.
 
-use super::{ApiObject, Cells, Facts, Interest, Kind};
-use crate::output::describe::{fields, section, when};
+use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::enum_name::{self, title};
 use crate::output::escape::printable;
 use crate::output::migration::{
-    figures, going, is_lent, is_over, per_second, percent, phases, reason, rounds, steps, terms,
+    format_params, format_progress, is_finished, is_in_postcopy, migration_stats, per_second, percent,
+    phases, reason, rounds, steps,
 };
 use crate::output::table::plain;
-use crate::output::text::{age, bytes, known, micros, rfc3339, rfc3339_micros, span};
-use crate::output::word::{self, title};
+use crate::output::text::{age, bytes, if_known, micros, rfc3339, rfc3339_micros, span};
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{self as wire, MigrationPhase};
 use serde::Serialize;
 
 impl ApiObject for wire::Migration {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["migration", "migrations", "mig"],
             columns: &[
-                "NAME", "TASK", "SOURCE", "TARGET", "PHASE", "ROUND", "REMAINING", "RATE", "FREEZE", "SENT",
-                "DURATION", "AGE",
+                "NAME",
+                "TASK",
+                "SOURCE",
+                "TARGET",
+                "PHASE",
+                "ROUND",
+                "REMAINING",
+                "RATE",
+                "FREEZE",
+                "SENT",
+                "DURATION",
+                "AGE",
             ],
             wide_columns: &["ENGINE", "DIRTY", "THROTTLE", "MEMORY", "GROUP", "EPOCH", "REASON", "FAILURE"],
-            parts: &[Kind::Event],
-            latest: 10,
+            related: &[ObjectKind::Event],
+            max_listed: 10,
             delete: None,
         }
     }
@@ -46,20 +57,20 @@ impl ApiObject for wire::Migration {
             self.task.clone(),
             self.source.clone(),
             self.target.clone(),
-            title(word::migration_phase(self.phase())),
+            title(enum_name::migration_phase(self.phase())),
             if rounds == 0 { String::new() } else { rounds.to_string() },
-            known(progress.remaining_bytes, bytes),
+            if_known(progress.remaining_bytes, bytes),
             per_second(progress.bandwidth_bytes_per_s),
             freeze(self),
-            known(sent(self), bytes),
-            took(self, now_ms),
+            if_known(sent(self), bytes),
+            elapsed(self, now_ms),
             age(self.history.first().map_or(0, |time| time.at_ms), now_ms),
         ];
         let more = vec![
-            word::engine(self.terms.unwrap_or_default().engine()).to_owned(),
+            enum_name::engine(self.params.unwrap_or_default().engine()).to_owned(),
             per_second(progress.dirty_bytes_per_s),
             percent(progress.throttle_percent.max(self.throttle_percent)),
-            known(self.memory_bytes, bytes),
+            if_known(self.memory_bytes, bytes),
             self.group.clone(),
             self.epoch.to_string(),
             self.reason.clone(),
@@ -76,14 +87,17 @@ impl ApiObject for wire::Migration {
             ("Source", self.source.clone()),
             ("Target", self.target.clone()),
             ("Epoch", format!("{} to {}", self.epoch, self.epoch.saturating_add(1))),
-            ("Phase", title(word::migration_phase(self.phase()))),
+            ("Phase", title(enum_name::migration_phase(self.phase()))),
             ("Reason", self.reason.clone()),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Started", when(self.history.first().map_or(0, |time| time.at_ms), now_ms)),
-            ("Forced", if self.forced { "yes: pre-copy did not converge in time".into() } else { String::new() }),
-            ("Parameters", self.terms.as_ref().map(terms).unwrap_or_default()),
-            ("Progress", now(self)),
-            ("Statistics", figures(self)),
+            ("Started", timestamp_with_age(self.history.first().map_or(0, |time| time.at_ms), now_ms)),
+            (
+                "Forced",
+                if self.forced { "yes: pre-copy did not converge in time".into() } else { String::new() },
+            ),
+            ("Parameters", self.params.as_ref().map(format_params).unwrap_or_default()),
+            ("Progress", current_progress(self)),
+            ("Statistics", migration_stats(self)),
         ]);
         text.push_str(&section("Phases", &phases(self)));
         for (heading, rows) in [("Rounds", rounds(self)), ("Sent", totals(self)), ("Steps", steps(self))] {
@@ -98,15 +112,15 @@ impl ApiObject for wire::Migration {
         Ok(text)
     }
 
-    fn is_part_of(&self, kind: Kind, name: &str) -> bool {
-        kind == Kind::Task && self.task == name
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
+        kind == ObjectKind::Task && self.task == name
     }
 
-    fn interest(&self) -> Interest {
+    fn debug_priority(&self) -> DebugPriority {
         match self.phase() {
-            MigrationPhase::Aborted => Interest::Failed,
-            _ if is_over(self) => Interest::Settled,
-            _ => Interest::UnderWay,
+            MigrationPhase::Aborted => DebugPriority::Failed,
+            _ if is_finished(self) => DebugPriority::Settled,
+            _ => DebugPriority::InProgress,
         }
     }
 
@@ -132,12 +146,12 @@ fn sent(migration: &wire::Migration) -> u64 {
 }
 
 /// Formats a migration's current progress, or returns an empty string if it is unknown.
-fn now(migration: &wire::Migration) -> String {
+fn current_progress(migration: &wire::Migration) -> String {
     match &migration.progress {
-        Some(progress) if is_lent(migration) => {
+        Some(progress) if is_in_postcopy(migration) => {
             format!("{} remaining on {}", bytes(progress.remaining_bytes), migration.source)
         }
-        Some(progress) => going(progress),
+        Some(progress) => format_progress(progress),
         None => String::new(),
     }
 }
@@ -159,7 +173,7 @@ fn totals(migration: &wire::Migration) -> String {
 
 /// Formats the time from the migration request until the task resumed or the migration was aborted, or until
 /// now.
-fn took(migration: &wire::Migration, now_ms: u64) -> String {
+fn elapsed(migration: &wire::Migration, now_ms: u64) -> String {
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
     let end = |phase| migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at_ms);
     let ended_ms = end(MigrationPhase::Resumed).or(end(MigrationPhase::Aborted));
@@ -181,7 +195,7 @@ pub(crate) struct MigrationView<'a> {
     reason: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     failure: &'a str,
-    terms: TermsView,
+    params: MigrationParamsView,
     forced: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     progress: Option<ProgressView>,
@@ -201,7 +215,7 @@ pub(crate) struct MigrationView<'a> {
 /// The JSON and YAML representation of migration parameters.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct TermsView {
+pub(crate) struct MigrationParamsView {
     mode: &'static str,
     engine: &'static str,
     downtime_budget_ms: u64,
@@ -250,7 +264,7 @@ struct RoundView {
     number: u32,
     sent_bytes: u64,
     dirty_bytes: u64,
-    took_us: u64,
+    duration_us: u64,
 }
 
 #[derive(Serialize)]
@@ -258,8 +272,8 @@ struct RoundView {
 struct StepView<'a> {
     side: &'static str,
     name: &'a str,
-    began_at: String,
-    took_us: u64,
+    started_at: String,
+    duration_us: u64,
 }
 
 /// Maps zero, which means unknown, to `None`.
@@ -267,28 +281,28 @@ pub(crate) fn positive(value: u64) -> Option<u64> {
     Some(value).filter(|value| *value > 0)
 }
 
-impl From<wire::MigrationTerms> for TermsView {
-    fn from(terms: wire::MigrationTerms) -> Self {
-        TermsView {
-            mode: word::migration_mode(terms.mode()),
-            engine: word::engine(terms.engine()),
-            downtime_budget_ms: terms.downtime_budget_ms,
-            timeout_ms: terms.timeout_ms,
-            on_timeout: word::on_timeout(terms.on_timeout()),
-            bandwidth_bytes_per_second: positive(terms.bandwidth_bytes_per_s),
-            verify: (terms.verify() == wire::Verification::Contents).then_some("contents"),
+impl From<wire::MigrationParams> for MigrationParamsView {
+    fn from(params: wire::MigrationParams) -> Self {
+        MigrationParamsView {
+            mode: enum_name::migration_mode(params.mode()),
+            engine: enum_name::engine(params.engine()),
+            downtime_budget_ms: params.downtime_budget_ms,
+            timeout_ms: params.timeout_ms,
+            on_timeout: enum_name::on_timeout(params.on_timeout()),
+            bandwidth_bytes_per_second: positive(params.bandwidth_bytes_per_s),
+            verify: (params.verify() == wire::Verification::Contents).then_some("contents"),
         }
     }
 }
 
-impl From<wire::Bytes> for BytesView {
-    fn from(bytes: wire::Bytes) -> Self {
+impl From<wire::TransferBytes> for BytesView {
+    fn from(bytes: wire::TransferBytes) -> Self {
         BytesView { memory: bytes.memory, files: bytes.files, checkpoint: bytes.checkpoint }
     }
 }
 
-impl From<wire::Progress> for ProgressView {
-    fn from(progress: wire::Progress) -> Self {
+impl From<wire::TransferStatus> for ProgressView {
+    fn from(progress: wire::TransferStatus) -> Self {
         ProgressView {
             round: progress.round,
             sent: progress.sent.unwrap_or_default().into(),
@@ -303,13 +317,13 @@ impl From<wire::Progress> for ProgressView {
     }
 }
 
-impl From<&wire::Round> for RoundView {
-    fn from(round: &wire::Round) -> Self {
+impl From<&wire::PreCopyRound> for RoundView {
+    fn from(round: &wire::PreCopyRound) -> Self {
         RoundView {
             number: round.number,
             sent_bytes: round.sent_bytes,
             dirty_bytes: round.dirty_bytes,
-            took_us: round.took_us,
+            duration_us: round.took_us,
         }
     }
 }
@@ -317,13 +331,13 @@ impl From<&wire::Round> for RoundView {
 impl<'a> From<&'a wire::Migration> for MigrationView<'a> {
     fn from(migration: &'a wire::Migration) -> Self {
         let history = migration.history.iter();
-        let history =
-            history.map(|t| PhaseTimeView { phase: word::migration_phase(t.phase()), at: rfc3339(t.at_ms) });
+        let history = history
+            .map(|t| PhaseTimeView { phase: enum_name::migration_phase(t.phase()), at: rfc3339(t.at_ms) });
         let steps = migration.steps.iter().map(|step| StepView {
-            side: word::side(step.side()),
+            side: enum_name::side(step.side()),
             name: &step.name,
-            began_at: rfc3339_micros(step.began_us),
-            took_us: step.took_us,
+            started_at: rfc3339_micros(step.started_us),
+            duration_us: step.took_us,
         });
         MigrationView {
             name: &migration.name,
@@ -332,10 +346,10 @@ impl<'a> From<&'a wire::Migration> for MigrationView<'a> {
             source: &migration.source,
             target: &migration.target,
             epoch: migration.epoch,
-            phase: word::migration_phase(migration.phase()),
+            phase: enum_name::migration_phase(migration.phase()),
             reason: &migration.reason,
             failure: &migration.failure,
-            terms: migration.terms.unwrap_or_default().into(),
+            params: migration.params.unwrap_or_default().into(),
             forced: migration.forced,
             progress: migration.progress.map(Into::into),
             history: history.collect(),

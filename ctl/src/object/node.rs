@@ -1,18 +1,18 @@
 //! Display of nodes: the machines that run tasks.
 
-use super::{ApiObject, Cells, Deletion, Facts, Kind};
-use crate::output::describe::{fields, section, when};
+use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, processors, rfc3339, share};
-use crate::output::word::{self, title};
+use crate::output::text::{age, bytes, cpu_cores, rfc3339, share};
 use dray_model::spec::Labels;
 use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{self as wire, DeleteNodeRequest};
 use serde::Serialize;
 
 impl ApiObject for wire::Node {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["node", "nodes", "no"],
             columns: &[
                 "NAME",
@@ -25,8 +25,8 @@ impl ApiObject for wire::Node {
                 "AGE",
             ],
             wide_columns: &["ADDRESS", "KERNEL", "CRIU", "CGROUP", "AGENT", "LABELS"],
-            parts: &[Kind::Task, Kind::Volume, Kind::Event],
-            latest: usize::MAX,
+            related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
+            max_listed: usize::MAX,
             delete: Some(|channel, deletion| {
                 let Deletion { name, force, request_id, validate_only, .. } = deletion;
                 let request = DeleteNodeRequest { name, force, request_id, validate_only };
@@ -50,7 +50,7 @@ impl ApiObject for wire::Node {
         NodeView {
             name: &self.name,
             labels: &self.labels,
-            liveness: word::liveness(self.liveness()),
+            liveness: enum_name::liveness(self.liveness()),
             cordoned: self.cordoned,
             draining: self.draining,
             deleting: self.deleting,
@@ -89,7 +89,7 @@ impl ApiObject for wire::Node {
             status(self),
             self.tasks.to_string(),
             measured(wire::Quantities::cpu_millis),
-            share(used.cpu_millis(), capacity.cpu_millis(), processors),
+            share(used.cpu_millis(), capacity.cpu_millis(), cpu_cores),
             measured(wire::Quantities::memory_bytes),
             share(used.memory_bytes(), capacity.memory_bytes(), bytes),
             age(self.registered_ms, now_ms),
@@ -113,8 +113,8 @@ impl ApiObject for wire::Node {
             ("Labels", pairs(&self.labels)),
             ("Taints", self.taints.join(", ")),
             ("Status", status(self)),
-            ("Since", when(self.since_ms, now_ms)),
-            ("Registered", when(self.registered_ms, now_ms)),
+            ("Since", timestamp_with_age(self.since_ms, now_ms)),
+            ("Registered", timestamp_with_age(self.registered_ms, now_ms)),
             ("Address", self.peer_address.clone()),
             ("Underlay IP", self.underlay_ip.clone()),
             ("Overlay IP", self.overlay_ip.clone()),
@@ -152,7 +152,7 @@ impl ApiObject for wire::Node {
 
 /// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
-    let mut status = if node.silent { "Silent".into() } else { title(word::liveness(node.liveness())) };
+    let mut status = if node.silent { "Silent".into() } else { title(enum_name::liveness(node.liveness())) };
     if node.deleting {
         status.push_str(",Deleting");
     } else if node.draining {
@@ -189,8 +189,8 @@ struct NodeView<'a> {
     silent: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disk_pressure: bool,
-    capacity: AmountsView,
-    reserved: AmountsView,
+    capacity: ResourcesView,
+    reserved: ResourcesView,
     #[serde(skip_serializing_if = "Option::is_none")]
     used: Option<UsedView>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -206,7 +206,7 @@ struct NodeView<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct AmountsView {
+struct ResourcesView {
     cpu_millis: u64,
     memory_bytes: u64,
     pids: u64,
@@ -232,10 +232,10 @@ struct CapabilitiesView<'a> {
     cpus: u32,
 }
 
-impl From<Option<&wire::Quantities>> for AmountsView {
+impl From<Option<&wire::Quantities>> for ResourcesView {
     fn from(amounts: Option<&wire::Quantities>) -> Self {
         let amounts = amounts.copied().unwrap_or_default();
-        AmountsView {
+        ResourcesView {
             cpu_millis: amounts.cpu_millis(),
             memory_bytes: amounts.memory_bytes(),
             pids: amounts.pids(),

@@ -1,8 +1,8 @@
 //! Display of secrets and configs. Their values are never shown.
 
-use super::{Answer, ApiObject, Cells, Deletion, Facts, Kind, Object};
-use crate::client::ANSWER_BYTES;
-use crate::output::describe::{fields, when};
+use super::{ApiObject, Cells, Deletion, KindInfo, Object, ObjectKind, RpcResult};
+use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, rfc3339};
 use dray_model::secret;
 use dray_proto::v1::secrets_client::SecretsClient;
@@ -19,10 +19,10 @@ pub(crate) type Config = OfKind<CONFIG>;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct OfKind<const KIND: i32>(wire::Secret);
 
-impl Kind {
+impl ObjectKind {
     /// Returns the object kind of a secret or config.
-    pub(crate) fn of_secret(kind: secret::Kind) -> Kind {
-        if kind == secret::Kind::Config { Kind::Config } else { Kind::Secret }
+    pub(crate) fn of_secret(kind: secret::SecretKind) -> ObjectKind {
+        if kind == secret::SecretKind::Config { ObjectKind::Config } else { ObjectKind::Secret }
     }
 }
 
@@ -44,13 +44,13 @@ impl From<wire::Secret> for Object {
 }
 
 impl<const KIND: i32> ApiObject for OfKind<KIND> {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: if KIND == CONFIG { ["config", "configs", "cfg"] } else { ["secret", "secrets", "sec"] },
             columns: &["NAME", "KEYS", "USED BY", "CHANGED"],
             wide_columns: &["AGE"],
-            parts: &[],
-            latest: usize::MAX,
+            related: &[],
+            max_listed: usize::MAX,
             delete: Some(|channel, Deletion { name, request_id, validate_only, .. }| {
                 let request =
                     DeleteSecretRequest { kind: KIND, name: name.clone(), request_id, validate_only };
@@ -59,8 +59,8 @@ impl<const KIND: i32> ApiObject for OfKind<KIND> {
         }
     }
 
-    async fn list(channel: Channel, _: ListRequest) -> Answer<Vec<Self>> {
-        let mut client = SecretsClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+    async fn list(channel: Channel, _: ListRequest) -> RpcResult<Vec<Self>> {
+        let mut client = SecretsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let answer = client.list(ListSecretsRequest { kind: KIND }).await?;
         Ok(answer.map(|all| all.secrets.into_iter().map(OfKind).collect()))
     }
@@ -93,8 +93,8 @@ impl<const KIND: i32> ApiObject for OfKind<KIND> {
             ("Name", self.name()),
             ("Keys", self.0.keys.join(", ")),
             ("Used by", self.0.users.join(", ")),
-            ("Created", when(self.0.created_ms, now_ms)),
-            ("Changed", when(self.0.changed_ms, now_ms)),
+            ("Created", timestamp_with_age(self.0.created_ms, now_ms)),
+            ("Changed", timestamp_with_age(self.0.changed_ms, now_ms)),
         ]))
     }
 }

@@ -1,14 +1,14 @@
 //! Parses the command-line arguments that select objects by kind and name.
 
-use super::Kind;
-use crate::error::Usage;
+use super::ObjectKind;
+use crate::error::UsageError;
 
 /// Kubernetes' names for the same kinds.
-const KUBERNETES_ALIASES: [(&str, Kind); 4] = [
-    ("pod pods po", Kind::Task),
-    ("deployment deployments deploy statefulset statefulsets sts", Kind::Workload),
-    ("persistentvolumeclaim persistentvolumeclaims pvc pv", Kind::Volume),
-    ("configmap configmaps cm", Kind::Config),
+const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
+    ("pod pods po", ObjectKind::Task),
+    ("deployment deployments deploy statefulset statefulsets sts", ObjectKind::Workload),
+    ("persistentvolumeclaim persistentvolumeclaims pvc pv", ObjectKind::Volume),
+    ("configmap configmaps cm", ObjectKind::Config),
 ];
 
 /// Kubernetes' kinds that are no aliases, because `delete service web` must not delete a workload.
@@ -21,83 +21,92 @@ const KUBERNETES_HINTS: [(&str, &str); 3] = [
     ("namespace namespaces ns", "group workloads by labels, and select them with `-l`"),
 ];
 
-impl std::str::FromStr for Kind {
-    type Err = Usage;
-    fn from_str(text: &str) -> Result<Kind, Usage> {
+impl std::str::FromStr for ObjectKind {
+    type Err = UsageError;
+    fn from_str(text: &str) -> Result<ObjectKind, UsageError> {
         let lower = text.to_ascii_lowercase();
         let is_in = |names: &str| names.split(' ').any(|name| name == lower);
         if let Some((_, advice)) = KUBERNETES_HINTS.iter().find(|(names, _)| is_in(names)) {
-            return Err(Usage(format!("Dray has no {text:?}: {advice}")));
+            return Err(UsageError(format!("Dray has no {text:?}: {advice}")));
         }
         let alias = KUBERNETES_ALIASES.iter().find(|(names, _)| is_in(names)).map(|(_, kind)| *kind);
-        let found =
-            alias.or(Kind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str())));
+        let found = alias
+            .or(ObjectKind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str())));
         found.ok_or_else(|| {
             let known = known_kinds();
-            Usage(format!("unknown resource type {text:?}; valid types: {known}"))
+            UsageError(format!("unknown resource type {text:?}; valid types: {known}"))
         })
     }
 }
 
 /// The objects selected on a command line: `tasks`, `task redis-0 redis-1` or `task/redis-0`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Target {
-    pub(crate) kind: Kind,
+pub(crate) struct ObjectSelection {
+    pub(crate) kind: ObjectKind,
     /// The selected names. Empty selects all objects of the kind.
     pub(crate) names: Vec<String>,
 }
 
-impl Target {
+impl ObjectSelection {
     /// Parses `KIND [NAME...]` or `KIND/NAME...`.
-    pub(crate) fn parse(words: &[String]) -> Result<Target, Usage> {
-        let Some((first, rest)) = words.split_first() else {
-            return Err(Usage("a resource type is required, e.g. `tasks` or `task redis-0`".into()));
+    pub(crate) fn parse(args: &[String]) -> Result<ObjectSelection, UsageError> {
+        let Some((first, rest)) = args.split_first() else {
+            return Err(UsageError("a resource type is required, e.g. `tasks` or `task redis-0`".into()));
         };
         let Some((kind, _)) = first.split_once('/') else {
-            return Ok(Target { kind: first.parse()?, names: rest.to_vec() });
+            return Ok(ObjectSelection { kind: first.parse()?, names: rest.to_vec() });
         };
-        let kind: Kind = kind.parse()?;
-        let names = words.iter().map(|word| match word.split_once('/') {
-            Some((other, name)) if other.parse::<Kind>()? == kind && !name.is_empty() => Ok(name.to_owned()),
-            Some(_) | None => Err(Usage(format!("{word:?}: expected {}/NAME", kind.word()))),
+        let kind: ObjectKind = kind.parse()?;
+        let names = args.iter().map(|word| match word.split_once('/') {
+            Some((other, name)) if other.parse::<ObjectKind>()? == kind && !name.is_empty() => {
+                Ok(name.to_owned())
+            }
+            Some(_) | None => Err(UsageError(format!("{word:?}: expected {}/NAME", kind.singular()))),
         });
-        Ok(Target { kind, names: names.collect::<Result<_, _>>()? })
+        Ok(ObjectSelection { kind, names: names.collect::<Result<_, _>>()? })
     }
 
     /// Parses object names whose kind defaults to `kind`: `redis` means `workload redis`. A single argument
     /// is a name even if it is a kind's short name: `t` means `workload t`. A kind's full name alone is an
     /// error, so that `secret $UNSET` doesn't mean `workload secret`.
-    pub(crate) fn parse_of(kind: Kind, words: &[String]) -> Result<Target, Usage> {
+    pub(crate) fn parse_with_default_kind(
+        kind: ObjectKind,
+        args: &[String],
+    ) -> Result<ObjectSelection, UsageError> {
         let is_kind = |word: &String| {
-            word.parse::<Kind>()
-                .is_ok_and(|said| words.len() > 1 || said.facts().names[..2].contains(&word.as_str()))
+            word.parse::<ObjectKind>()
+                .is_ok_and(|parsed| args.len() > 1 || parsed.facts().names[..2].contains(&word.as_str()))
         };
-        let says_kind = words.first().is_some_and(|first| first.contains('/') || is_kind(first));
-        if says_kind { Target::parse_named(words) } else { Ok(Target { kind, names: words.to_vec() }) }
+        let has_kind = args.first().is_some_and(|first| first.contains('/') || is_kind(first));
+        if has_kind {
+            ObjectSelection::parse_named(args)
+        } else {
+            Ok(ObjectSelection { kind, names: args.to_vec() })
+        }
     }
 
-    /// Like [`Target::parse`], but requires at least one name.
-    pub(crate) fn parse_named(words: &[String]) -> Result<Target, Usage> {
-        let target = Target::parse(words)?;
+    /// Like [`ObjectSelection::parse`], but requires at least one name.
+    pub(crate) fn parse_named(args: &[String]) -> Result<ObjectSelection, UsageError> {
+        let target = ObjectSelection::parse(args)?;
         if target.names.is_empty() {
-            return Err(Usage(format!("{0} name is required: `{0} NAME`", target.kind.word())));
+            return Err(UsageError(format!("{0} name is required: `{0} NAME`", target.kind.singular())));
         }
         Ok(target)
     }
 }
 
 /// Returns the bare name from `NAME` or `KIND/NAME`, checking that the prefix matches `kind`.
-pub(crate) fn bare(kind: Kind, text: &str) -> Result<String, Usage> {
+pub(crate) fn bare_name(kind: ObjectKind, text: &str) -> Result<String, UsageError> {
     match text.split_once('/') {
         None => Ok(text.to_owned()),
-        Some((prefix, name)) if prefix.parse::<Kind>()? == kind => Ok(name.to_owned()),
-        Some(_) => Err(Usage(format!("{text:?} is not a {}", kind.word()))),
+        Some((prefix, name)) if prefix.parse::<ObjectKind>()? == kind => Ok(name.to_owned()),
+        Some(_) => Err(UsageError(format!("{text:?} is not a {}", kind.singular()))),
     }
 }
 
 /// Lists all kinds with their short names: `workloads (wl), tasks (t), ...`.
 pub(crate) fn known_kinds() -> String {
-    let known = Kind::ALL.iter().map(|kind| {
+    let known = ObjectKind::ALL.iter().map(|kind| {
         let [_, plural, short] = kind.facts().names;
         format!("{plural} ({short})")
     });
@@ -108,24 +117,24 @@ pub(crate) fn known_kinds() -> String {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Result<(Kind, String), String> {
+    fn parse_line(line: &str) -> Result<(ObjectKind, String), String> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Target::parse(&words).map(|t| (t.kind, t.names.join(","))).map_err(|e| e.to_string())
+        ObjectSelection::parse(&words).map(|t| (t.kind, t.names.join(","))).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn targets() {
+    fn parses_kinds_and_names() {
         for (line, kind, names) in [
-            ("tasks", Kind::Task, ""),
-            ("pod/redis-0", Kind::Task, "redis-0"),
-            ("T", Kind::Task, ""),
-            ("task redis-0 redis-1", Kind::Task, "redis-0,redis-1"),
-            ("task/redis-0 t/redis-1", Kind::Task, "redis-0,redis-1"),
-            ("mig m-1", Kind::Migration, "m-1"),
-            ("image library/redis:7", Kind::Image, "library/redis:7"),
-            ("image/library/redis:7", Kind::Image, "library/redis:7"),
+            ("tasks", ObjectKind::Task, ""),
+            ("pod/redis-0", ObjectKind::Task, "redis-0"),
+            ("T", ObjectKind::Task, ""),
+            ("task redis-0 redis-1", ObjectKind::Task, "redis-0,redis-1"),
+            ("task/redis-0 t/redis-1", ObjectKind::Task, "redis-0,redis-1"),
+            ("mig m-1", ObjectKind::Migration, "m-1"),
+            ("image library/redis:7", ObjectKind::Image, "library/redis:7"),
+            ("image/library/redis:7", ObjectKind::Image, "library/redis:7"),
         ] {
-            assert_eq!(words(line), Ok((kind, names.into())), "{line}");
+            assert_eq!(parse_line(line), Ok((kind, names.into())), "{line}");
         }
         for (line, problem) in [
             ("", "a resource type is required"),
@@ -134,33 +143,36 @@ mod tests {
             ("task/redis-0 node/x", "expected task/NAME"),
             ("task/ x", "expected task/NAME"),
         ] {
-            assert!(words(line).unwrap_err().contains(problem), "{line}: {:?}", words(line));
+            assert!(parse_line(line).unwrap_err().contains(problem), "{line}: {:?}", parse_line(line));
         }
     }
 
     #[test]
-    fn a_kind_that_is_clear_may_be_left_out() {
+    fn default_kind_may_be_omitted() {
         for (line, kind, names) in [
-            ("redis web", Kind::Workload, "redis,web"),
-            ("t", Kind::Workload, "t"),
-            ("workload redis", Kind::Workload, "redis"),
-            ("workload workload", Kind::Workload, "workload"),
-            ("wl/redis workload/web", Kind::Workload, "redis,web"),
-            ("checkpoint before", Kind::Checkpoint, "before"),
+            ("redis web", ObjectKind::Workload, "redis,web"),
+            ("t", ObjectKind::Workload, "t"),
+            ("workload redis", ObjectKind::Workload, "redis"),
+            ("workload workload", ObjectKind::Workload, "workload"),
+            ("wl/redis workload/web", ObjectKind::Workload, "redis,web"),
+            ("checkpoint before", ObjectKind::Checkpoint, "before"),
         ] {
             let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            let target = Target::parse_of(Kind::Workload, &words).unwrap();
+            let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words).unwrap();
             assert_eq!((target.kind, target.names.join(",").as_str()), (kind, names), "{line}");
         }
         for word in ["workload", "secret", "nodes"] {
-            assert!(Target::parse_of(Kind::Workload, &[word.to_owned()]).is_err(), "a kind without a name must be rejected");
+            assert!(
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[word.to_owned()]).is_err(),
+                "a kind without a name must be rejected"
+            );
         }
     }
 
     #[test]
-    fn a_name_may_carry_its_kind() {
-        assert_eq!(bare(Kind::Task, "task/redis-0").unwrap(), "redis-0");
-        assert_eq!(bare(Kind::Task, "redis-0").unwrap(), "redis-0");
-        assert!(bare(Kind::Task, "node/node-1").is_err());
+    fn name_may_have_kind_prefix() {
+        assert_eq!(bare_name(ObjectKind::Task, "task/redis-0").unwrap(), "redis-0");
+        assert_eq!(bare_name(ObjectKind::Task, "redis-0").unwrap(), "redis-0");
+        assert!(bare_name(ObjectKind::Task, "node/node-1").is_err());
     }
 }

@@ -1,26 +1,26 @@
 //! Display of tasks: the replicas of workloads.
 
-use super::{ApiObject, Cells, Facts, Interest, Kind, Object};
+use super::{ApiObject, Cells, DebugPriority, KindInfo, Object, ObjectKind};
 use crate::client::Client;
 use crate::error::CallError;
-use crate::output::describe::{fields, section, when};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, rfc3339};
-use crate::output::word::{self, title};
 use dray_model::image::name;
 use dray_model::spec::Labels;
 use dray_proto::v1::tasks_client::TasksClient;
-use dray_proto::v1::{self as wire, Motion, TaskPhase};
+use dray_proto::v1::{self as wire, TaskPhase, TransferPhase};
 use serde::Serialize;
 
 impl ApiObject for wire::Task {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["task", "tasks", "t"],
             columns: &["NAME", "STATUS", "RESTARTS", "NODE", "IP", "AGE"],
             wide_columns: &["REVISION", "EPOCH", "IMAGE", "MESSAGE"],
-            parts: &[Kind::Volume, Kind::Migration, Kind::Checkpoint, Kind::Event],
-            latest: usize::MAX,
+            related: &[ObjectKind::Volume, ObjectKind::Migration, ObjectKind::Checkpoint, ObjectKind::Event],
+            max_listed: usize::MAX,
             delete: None,
         }
     }
@@ -42,11 +42,11 @@ impl ApiObject for wire::Task {
             ip: &self.ip,
             mac: &self.mac,
             node: &self.node,
-            desired: word::desired(self.desired()),
-            phase: word::task_phase(self.phase()),
+            desired: enum_name::desired(self.desired()),
+            phase: enum_name::task_phase(self.phase()),
             ready: is_ready(self),
             paused: self.paused,
-            frozen: self.motion() == Motion::Frozen,
+            frozen: self.transfer_phase() == TransferPhase::Frozen,
             node_silent: self.silent,
             message: &self.message,
             restarts: self.restarts,
@@ -84,7 +84,9 @@ impl ApiObject for wire::Task {
 
     fn remark(&self, now_ms: u64) -> String {
         match self.phase() {
-            TaskPhase::Running if self.silent => format!("{} is not responding; the task may be frozen", self.node),
+            TaskPhase::Running if self.silent => {
+                format!("{} is not responding; the task may be frozen", self.node)
+            }
             TaskPhase::Backoff | TaskPhase::Failed if self.retry_ms > now_ms => {
                 format!("{}; retrying in {}s", self.message, (self.retry_ms - now_ms).div_ceil(1000))
             }
@@ -101,8 +103,8 @@ impl ApiObject for wire::Task {
             ("Image", self.image.clone()),
             ("Status", status(self)),
             ("Message", self.remark(now_ms)),
-            ("Since", when(self.since_ms, now_ms)),
-            ("Desired state", title(word::desired(self.desired()))),
+            ("Since", timestamp_with_age(self.since_ms, now_ms)),
+            ("Desired state", title(enum_name::desired(self.desired()))),
             ("Node", if self.node.is_empty() { "<none>".into() } else { self.node.clone() }),
             ("IP", self.ip.clone()),
             ("MAC", self.mac.clone()),
@@ -111,30 +113,30 @@ impl ApiObject for wire::Task {
             ("Last exit", exit.unwrap_or_default()),
             ("Restoring from", self.restore.clone()),
             ("Suspended by", self.suspended.clone()),
-            ("Created", when(self.created_ms, now_ms)),
+            ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]);
         Ok(facts + &containers(self, now_ms))
     }
 
-    fn is_part_of(&self, kind: Kind, name: &str) -> bool {
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
         match kind {
-            Kind::Workload => self.workload == name,
-            Kind::Node => self.node == name,
+            ObjectKind::Workload => self.workload == name,
+            ObjectKind::Node => self.node == name,
             _ => false,
         }
     }
 
-    fn interest(&self) -> Interest {
+    fn debug_priority(&self) -> DebugPriority {
         let badly = self.last_exit.is_some_and(|exit| exit.code != 0);
         match self.phase() {
             TaskPhase::Failed | TaskPhase::Backoff | TaskPhase::Unknown | TaskPhase::Unspecified => {
-                Interest::Failed
+                DebugPriority::Failed
             }
-            TaskPhase::Exited if badly => Interest::Failed,
-            TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Stopping => Interest::UnderWay,
-            TaskPhase::Running if self.unready => Interest::UnderWay,
-            TaskPhase::Running => Interest::Runs,
-            TaskPhase::Exited | TaskPhase::Stopped => Interest::Settled,
+            TaskPhase::Exited if badly => DebugPriority::Failed,
+            TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Stopping => DebugPriority::InProgress,
+            TaskPhase::Running if self.unready => DebugPriority::InProgress,
+            TaskPhase::Running => DebugPriority::Running,
+            TaskPhase::Exited | TaskPhase::Stopped => DebugPriority::Settled,
         }
     }
 
@@ -150,7 +152,7 @@ fn exit_text(exit: &wire::Exit, now_ms: u64) -> String {
         (false, 0) => String::new(),
         (false, signal) => format!(" (signal {signal})"),
     };
-    format!("code {}{cause}, {}", exit.code, when(exit.at_ms, now_ms))
+    format!("code {}{cause}, {}", exit.code, timestamp_with_age(exit.at_ms, now_ms))
 }
 
 /// Renders the `Containers` section of `describe`. Empty for a single-container task.
@@ -185,11 +187,11 @@ fn container_state(container: &wire::ContainerStatus) -> &'static str {
 
 /// Formats a task's STATUS column: phase, readiness, migration in progress and exit code.
 pub(crate) fn status(task: &wire::Task) -> String {
-    let mut status = title(word::task_phase(task.phase()));
+    let mut status = title(enum_name::task_phase(task.phase()));
     if task.phase() == TaskPhase::Running {
-        match (task.pause_wanted, task.paused) {
+        match (task.pause_requested, task.paused) {
             _ if task.silent => status = "Unknown".into(),
-            _ if task.motion() == Motion::Frozen => status = "Frozen".into(),
+            _ if task.transfer_phase() == TransferPhase::Frozen => status = "Frozen".into(),
             (true, true) => status = "Paused".into(),
             (true, false) => status = "Pausing".into(),
             (false, true) => status = "Paused,unpausing".into(),
@@ -230,15 +232,18 @@ pub(crate) fn status(task: &wire::Task) -> String {
 
 /// Lists the tasks of a workload.
 pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire::Task>, CallError> {
-    let all = super::list(client, Kind::Task, "").await?.into_iter();
-    let theirs = all.filter(|task| task.is_part_of(Kind::Workload, workload));
+    let all = super::list(client, ObjectKind::Task, "").await?.into_iter();
+    let theirs = all.filter(|task| task.is_part_of(ObjectKind::Workload, workload));
     Ok(theirs.filter_map(|task| if let Object::Task(task) = task { Some(task) } else { None }).collect())
 }
 
 /// Whether a task's processes are currently executing as far as the cluster knows: not paused, frozen or on a
 /// silent node.
 pub(crate) fn is_running(task: &wire::Task) -> bool {
-    task.phase() == TaskPhase::Running && !task.paused && !task.silent && task.motion() != Motion::Frozen
+    task.phase() == TaskPhase::Running
+        && !task.paused
+        && !task.silent
+        && task.transfer_phase() != TransferPhase::Frozen
 }
 
 /// Whether a task is running and ready to serve.

@@ -1,8 +1,8 @@
 //! Display of volumes: the persistent storage of tasks.
 
-use super::{Answer, ApiObject, Cells, Facts, Kind};
-use crate::client::ANSWER_BYTES;
-use crate::output::describe::{fields, when};
+use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult};
+use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, bytes, rfc3339};
 use dray_model::MemoryBytes;
 use dray_proto::v1::volumes_client::VolumesClient;
@@ -11,13 +11,13 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Volume {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["volume", "volumes", "vol"],
             columns: &["NAME", "SIZE", "USED", "INODES", "NODE", "USED BY", "REPLICA", "AGE"],
             wide_columns: &["DIRECTORY"],
-            parts: &[],
-            latest: usize::MAX,
+            related: &[],
+            max_listed: usize::MAX,
             delete: Some(|channel, deletion| {
                 let (name, request_id, validate_only) =
                     (deletion.name, deletion.request_id, deletion.validate_only);
@@ -29,8 +29,8 @@ impl ApiObject for wire::Volume {
         }
     }
 
-    async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>> {
-        let mut client = VolumesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>> {
+        let mut client = VolumesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok(client.list(request).await?.map(|all| all.volumes))
     }
 
@@ -42,13 +42,13 @@ impl ApiObject for wire::Volume {
             task: Some(self.task.as_str()).filter(|task| !task.is_empty()),
             created_at: rfc3339(self.created_ms),
             directory: &self.dir,
-            copy: Some(&self.copy_node).filter(|node| !node.is_empty()).map(|node| CopyView {
+            replica: Some(&self.replica_node).filter(|node| !node.is_empty()).map(|node| ReplicaView {
                 node,
-                at: Some(self.copy_ms).filter(|ms| *ms > 0).map(rfc3339),
-                directory: &self.copy_dir,
+                at: Some(self.replica_ms).filter(|ms| *ms > 0).map(rfc3339),
+                directory: &self.replica_dir,
                 in_sync: self.replica_in_sync,
             }),
-            retired_replica: self.retired_replica.as_ref().map(|replica| CopyView {
+            retired_replica: self.retired_replica.as_ref().map(|replica| ReplicaView {
                 node: &replica.node,
                 at: Some(rfc3339(replica.at_ms)),
                 directory: &replica.dir,
@@ -80,7 +80,7 @@ impl ApiObject for wire::Volume {
             self.usage.map(|usage| percent(usage.used_inodes, usage.free_inodes)).unwrap_or_default(),
             self.node.clone(),
             self.task.clone(),
-            self.copy(now_ms),
+            self.replica_summary(now_ms),
             age(self.created_ms, now_ms),
         ];
         (narrow, vec![self.dir.clone()])
@@ -110,25 +110,25 @@ impl ApiObject for wire::Volume {
             ("Project", self.project.clone()),
             ("Directory", format!("volumes/{} in the node's data directory", self.dir)),
             ("Used by", used_by),
-            ("Replica", self.copy(now_ms)),
+            ("Replica", self.replica_summary(now_ms)),
             ("Replication error", self.replication_error.clone()),
-            ("Created", when(self.created_ms, now_ms)),
+            ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]))
     }
 
-    fn is_part_of(&self, kind: Kind, name: &str) -> bool {
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
         let (task, _) = self.name.split_once('/').unwrap_or_default();
         match kind {
-            Kind::Task => task == name,
-            Kind::Node => self.node == name,
-            Kind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
-            Kind::Migration
-            | Kind::Checkpoint
-            | Kind::Image
-            | Kind::Secret
-            | Kind::Config
-            | Kind::Volume
-            | Kind::Event => false,
+            ObjectKind::Task => task == name,
+            ObjectKind::Node => self.node == name,
+            ObjectKind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
+            ObjectKind::Migration
+            | ObjectKind::Checkpoint
+            | ObjectKind::Image
+            | ObjectKind::Secret
+            | ObjectKind::Config
+            | ObjectKind::Volume
+            | ObjectKind::Event => false,
         }
     }
 }
@@ -145,9 +145,9 @@ struct VolumeView<'a> {
     created_at: String,
     directory: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    copy: Option<CopyView<'a>>,
+    replica: Option<ReplicaView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    retired_replica: Option<CopyView<'a>>,
+    retired_replica: Option<ReplicaView<'a>>,
     #[serde(skip_serializing_if = "str::is_empty")]
     replication_error: &'a str,
     reserved_bytes: u64,
@@ -191,7 +191,7 @@ fn percent(used: u64, free: u64) -> String {
 /// The JSON and YAML representation of a volume replica.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct CopyView<'a> {
+struct ReplicaView<'a> {
     node: &'a str,
     /// Time of the replica's snapshot. Unset until the first replication completes.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -202,13 +202,13 @@ struct CopyView<'a> {
 }
 
 /// Formats the location and age of a volume's replicas.
-trait Copied {
-    fn copy(&self, now_ms: u64) -> String;
+trait ReplicaSummary {
+    fn replica_summary(&self, now_ms: u64) -> String;
 }
 
-impl Copied for wire::Volume {
-    fn copy(&self, now_ms: u64) -> String {
-        let current = match (self.copy_node.as_str(), self.copy_ms) {
+impl ReplicaSummary for wire::Volume {
+    fn replica_summary(&self, now_ms: u64) -> String {
+        let current = match (self.replica_node.as_str(), self.replica_ms) {
             ("", _) => None,
             (node, 0) => Some(format!("{node}, initializing")),
             (node, _) if self.replica_in_sync => Some(format!("{node}, in sync")),

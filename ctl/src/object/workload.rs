@@ -1,11 +1,11 @@
 //! Display of workloads: container templates with a replica count and policies.
 
-use super::{ApiObject, Cells, Deletion, Facts, Kind, cpu};
-use crate::manifest::Spec;
-use crate::output::describe::{fields, section, when};
+use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind, cpu};
+use crate::manifest::ManifestSpec;
+use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, rfc3339, span};
-use crate::output::{word, yaml};
+use crate::output::{enum_name, yaml};
 use dray_model::spec::Labels;
 use dray_proto::v1 as wire;
 use dray_proto::v1::DeleteWorkloadRequest;
@@ -13,13 +13,13 @@ use dray_proto::v1::workloads_client::WorkloadsClient;
 use serde::Serialize;
 
 impl ApiObject for wire::Workload {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["workload", "workloads", "wl"],
             columns: &["NAME", "TYPE", "READY", "UPDATED", "REVISION", "AGE"],
             wide_columns: &["SERVICE IP", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
-            parts: &[Kind::Task, Kind::Volume, Kind::Event],
-            latest: usize::MAX,
+            related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
+            max_listed: usize::MAX,
             delete: Some(|channel, deletion| {
                 let Deletion { name, volumes, request_id, validate_only, .. } = deletion;
                 let etag = String::new();
@@ -66,7 +66,7 @@ impl ApiObject for wire::Workload {
         let sum = |of: fn(wire::Quantities) -> Option<u64>| {
             lasting().map(requested).filter_map(of).reduce(u64::saturating_add)
         };
-        let kind = word::workload_kind(spec.kind());
+        let kind = enum_name::workload_kind(spec.kind());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
         let doing = match () {
             () if self.deleting => Some("deleting"),
@@ -97,7 +97,7 @@ impl ApiObject for wire::Workload {
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Labels", pairs(&self.labels)),
-            ("Type", word::workload_kind(spec.kind()).into()),
+            ("Type", enum_name::workload_kind(spec.kind()).into()),
             ("Revision", self.revision.to_string()),
             ("Tasks", tasks(self)),
             ("Service IP", self.service_ip.clone()),
@@ -105,13 +105,13 @@ impl ApiObject for wire::Workload {
             ("Next run", known_time(self.next_run_ms)),
             ("Update", update(self)),
             ("Deleting", if self.deleting { "yes".into() } else { String::new() }),
-            ("Created", when(self.created_ms, now_ms)),
+            ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]);
         if !self.runs.is_empty() {
             text.push_str(&section("Runs", &runs(self, now_ms)));
         }
         if let Some(spec) = self.spec.clone() {
-            text.push_str(&section("Spec", &yaml(&Spec::try_from(spec)?)?));
+            text.push_str(&section("Spec", &yaml(&ManifestSpec::try_from(spec)?)?));
         }
         Ok(text)
     }
@@ -143,12 +143,12 @@ pub(crate) fn is_job(workload: &wire::Workload) -> bool {
 }
 
 /// Returns a job's most recent run. A cron job may not have run yet.
-pub(crate) fn last_run(workload: &wire::Workload) -> Option<&wire::Run> {
+pub(crate) fn last_run(workload: &wire::Workload) -> Option<&wire::JobRun> {
     workload.runs.last()
 }
 
 /// Returns a job run's state: `running`, `succeeded` or `failed`.
-fn run_state(run: &wire::Run) -> &'static str {
+fn run_state(run: &wire::JobRun) -> &'static str {
     match (run.ended_ms, run.failure.is_empty()) {
         (0, _) => "running",
         (_, true) => "succeeded",
@@ -158,20 +158,21 @@ fn run_state(run: &wire::Run) -> &'static str {
 
 /// Renders a table of a job's runs, followed by the last log lines of the failed ones.
 pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
-    let row = |run: &wire::Run| {
-        let took = if run.ended_ms == 0 { now_ms } else { run.ended_ms }.saturating_sub(run.began_ms);
+    let row = |run: &wire::JobRun| {
+        let took = if run.ended_ms == 0 { now_ms } else { run.ended_ms }.saturating_sub(run.started_ms);
         vec![
             run.number.to_string(),
-            age(run.began_ms, now_ms),
+            age(run.started_ms, now_ms),
             span(took / 1000 * 1000),
             run_state(run).into(),
             run.failure.clone(),
         ]
     };
-    let mut text = plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], workload.runs.iter().map(row).collect());
-    for run in workload.runs.iter().filter(|run| !run.last_words.is_empty()) {
+    let mut text =
+        plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], workload.runs.iter().map(row).collect());
+    for run in workload.runs.iter().filter(|run| !run.last_logs.is_empty()) {
         text.push_str(&format!("\nrun {}: last log lines of task/{}:\n", run.number, run.failed_task));
-        run.last_words.lines().for_each(|line| text.push_str(&format!("  | {line}\n")));
+        run.last_logs.lines().for_each(|line| text.push_str(&format!("  | {line}\n")));
     }
     text
 }
@@ -231,7 +232,7 @@ fn requested(container: &wire::Container) -> wire::Quantities {
 struct WorkloadView<'a> {
     metadata: MetadataView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    spec: Option<Spec>,
+    spec: Option<ManifestSpec>,
     status: WorkloadStatusView<'a>,
 }
 
@@ -248,7 +249,7 @@ struct MetadataView<'a> {
 struct RunView<'a> {
     number: u64,
     result: &'static str,
-    began_at: String,
+    started_at: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     ended_at: String,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -256,19 +257,19 @@ struct RunView<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     failure: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
-    last_words: &'a str,
+    log_tail: &'a str,
 }
 
 impl RunView<'_> {
-    fn of(run: &wire::Run) -> RunView<'_> {
+    fn of(run: &wire::JobRun) -> RunView<'_> {
         RunView {
             number: run.number,
             result: run_state(run),
-            began_at: rfc3339(run.began_ms),
+            started_at: rfc3339(run.started_ms),
             ended_at: known_time(run.ended_ms),
             failed_task: &run.failed_task,
             failure: &run.failure,
-            last_words: &run.last_words,
+            log_tail: &run.last_logs,
         }
     }
 }

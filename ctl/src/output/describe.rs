@@ -16,6 +16,6 @@ pub(crate) fn section(heading: &str, text: &str) -> String {
 }
 
 /// Formats a timestamp and its age. Returns an empty string for 0, which means unknown.
-pub(crate) fn when(ms: u64, now_ms: u64) -> String {
+pub(crate) fn timestamp_with_age(ms: u64, now_ms: u64) -> String {
     if ms == 0 { String::new() } else { format!("{} ({} ago)", rfc3339(ms), age(ms, now_ms)) }
 }

@@ -24,7 +24,7 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
     let mut parts = text.split('\x1b');
     let (mut shown, mut reset) = (printable(parts.next().unwrap_or_default(), "\t"), "");
     for part in parts {
-        if is_colour(part) {
+        if is_color(part) {
             shown.push('\x1b');
             reset = "\x1b[0m";
         } else {
@@ -36,7 +36,7 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
 }
 
 /// Whether the text after an ESC character sets a color or weight (ECMA-48, "Select Graphic Rendition").
-fn is_colour(text: &str) -> bool {
+fn is_color(text: &str) -> bool {
     let is_parameter = |c: char| c.is_ascii_digit() || c == ';' || c == ':';
     text.strip_prefix('[').is_some_and(|rest| rest.trim_start_matches(is_parameter).starts_with('m'))
 }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_colours_reach_a_terminal() {
+    fn escapes_everything_but_colors() {
         for (printed, shown) in [
             (&b"a\tb\r\n"[..], "a\tb\n"),
             (b"\x1b[1;38:5:9mred\n", "\x1b[1;38:5:9mred\x1b[0m\n"),

@@ -34,7 +34,7 @@ const FORMATS: [(&str, Format); 5] = [
 
 impl Format {
     /// Whether the format is human-readable rather than machine-readable.
-    pub(crate) fn is_for_people(self) -> bool {
+    pub(crate) fn is_human_readable(self) -> bool {
         matches!(self, Format::Table | Format::Wide)
     }
 

@@ -1,14 +1,14 @@
 //! Human-readable summaries and tables of migrations.
 
+use super::enum_name;
 use super::table::plain;
-use super::text::{bytes, count, known, micros, setting, span};
-use super::word;
+use super::text::{bytes, count, if_known, manifest_duration, micros, span};
 use dray_proto::v1 as wire;
 use dray_proto::v1::MigrationPhase;
 
 /// Formats a rate in bytes per second, or an empty string for zero.
 pub(crate) fn per_second(value: u64) -> String {
-    known(value, |value| format!("{}/s", bytes(value)))
+    if_known(value, |value| format!("{}/s", bytes(value)))
 }
 
 /// Formats a percentage, or an empty string for zero.
@@ -22,9 +22,9 @@ pub(crate) fn reason(failure: &str) -> &str {
 }
 
 /// Whether a migration has finished, apart from any cleanup on the source node.
-pub(crate) fn is_over(migration: &wire::Migration) -> bool {
+pub(crate) fn is_finished(migration: &wire::Migration) -> bool {
     match migration.phase() {
-        MigrationPhase::Resumed => !is_lent(migration),
+        MigrationPhase::Resumed => !is_in_postcopy(migration),
         phase => {
             matches!(phase, MigrationPhase::Filled | MigrationPhase::Cleaned | MigrationPhase::Aborted)
         }
@@ -33,38 +33,44 @@ pub(crate) fn is_over(migration: &wire::Migration) -> bool {
 
 /// Whether a migration is in post-copy: the task runs on the target, but some of its memory may still be only
 /// on the source.
-pub(crate) fn is_lent(migration: &wire::Migration) -> bool {
-    let terms = migration.terms.unwrap_or_default();
-    let asked =
-        terms.mode() == wire::MigrationMode::PostCopy || terms.on_timeout() == wire::OnTimeout::PostCopy;
-    let carried = !matches!(terms.engine(), wire::Engine::None | wire::Engine::Unspecified);
-    migration.phase() == MigrationPhase::Resumed && asked && carried
+pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
+    let params = migration.params.unwrap_or_default();
+    let postcopy_enabled =
+        params.mode() == wire::MigrationMode::PostCopy || params.on_timeout() == wire::OnTimeout::PostCopy;
+    let carried = !matches!(params.engine(), wire::TrackingEngine::None | wire::TrackingEngine::Unspecified);
+    migration.phase() == MigrationPhase::Resumed && postcopy_enabled && carried
 }
 
 /// Formats migration parameters on one line.
-pub(crate) fn terms(terms: &wire::MigrationTerms) -> String {
+pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
     let mut parts = vec![
-        format!("mode {}", word::migration_mode(terms.mode())),
-        format!("engine {}", word::engine(terms.engine())),
-        format!("downtime budget {}", setting(terms.downtime_budget_ms)),
-        format!("timeout {}, then {}", setting(terms.timeout_ms), word::on_timeout(terms.on_timeout())),
+        format!("mode {}", enum_name::migration_mode(params.mode())),
+        format!("engine {}", enum_name::engine(params.engine())),
+        format!("downtime budget {}", manifest_duration(params.downtime_budget_ms)),
+        format!(
+            "timeout {}, then {}",
+            manifest_duration(params.timeout_ms),
+            enum_name::on_timeout(params.on_timeout())
+        ),
     ];
-    if terms.bandwidth_bytes_per_s > 0 {
-        parts.push(format!("bandwidth limit {}", per_second(terms.bandwidth_bytes_per_s)));
+    if params.bandwidth_bytes_per_s > 0 {
+        parts.push(format!("bandwidth limit {}", per_second(params.bandwidth_bytes_per_s)));
     }
-    if terms.verify() == wire::Verification::Contents {
+    if params.verify() == wire::Verification::Contents {
         parts.push("contents verified".to_owned());
     }
     parts.join(", ")
 }
 
 /// Formats the progress of a migration's transfer on one line.
-pub(crate) fn going(progress: &wire::Progress) -> String {
+pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
     let sent = progress.sent.unwrap_or_default();
     let mut parts = vec![format!("round {}", progress.round)];
-    for (value, word) in
-        [(sent.memory, "of memory sent"), (sent.files, "of files sent"), (progress.remaining_bytes, "remaining")]
-    {
+    for (value, word) in [
+        (sent.memory, "of memory sent"),
+        (sent.files, "of files sent"),
+        (progress.remaining_bytes, "remaining"),
+    ] {
         if value > 0 {
             parts.push(format!("{} {word}", bytes(value)));
         }
@@ -78,7 +84,7 @@ pub(crate) fn going(progress: &wire::Progress) -> String {
         parts.push(format!(
             "estimated freeze {}{}",
             micros(progress.estimated_freeze_us),
-            shares(progress)
+            freeze_breakdown(progress)
         ));
     }
     if progress.throttle_percent > 0 {
@@ -88,7 +94,7 @@ pub(crate) fn going(progress: &wire::Progress) -> String {
 }
 
 /// Formats the estimated freeze time's split between memory and files, larger part first.
-fn shares(progress: &wire::Progress) -> String {
+fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
     let mut shares =
         [(progress.estimated_memory_us, "for memory"), (progress.estimated_files_us, "for files")];
     shares.sort_unstable_by_key(|(took_us, _)| std::cmp::Reverse(*took_us));
@@ -98,7 +104,7 @@ fn shares(progress: &wire::Progress) -> String {
 }
 
 /// Formats a migration's statistics on one line.
-pub(crate) fn figures(migration: &wire::Migration) -> String {
+pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
     let mut parts = Vec::new();
     if migration.freeze_us > 0 {
         parts.push(format!("freeze {}", micros(migration.freeze_us)));
@@ -125,19 +131,19 @@ pub(crate) fn figures(migration: &wire::Migration) -> String {
 /// duration.
 pub(crate) fn phases(migration: &wire::Migration) -> String {
     let history = &migration.history;
-    let began = history.first().map_or(0, |time| time.at_ms);
+    let started = history.first().map_or(0, |time| time.at_ms);
     let ends = history.iter().skip(1).map(|next| Some(next.at_ms)).chain([None]);
     let rows = history.iter().zip(ends).map(|(time, end)| {
-        let at = span(time.at_ms.saturating_sub(began));
+        let at = span(time.at_ms.saturating_sub(started));
         let took = end.map(|end| span(end.saturating_sub(time.at_ms))).unwrap_or_default();
-        vec![word::migration_phase(time.phase()).to_owned(), at, took]
+        vec![enum_name::migration_phase(time.phase()).to_owned(), at, took]
     });
     plain(&["PHASE", "START", "DURATION"], rows.collect())
 }
 
 /// Renders a table of a migration's pre-copy rounds, or an empty string if there were none.
 pub(crate) fn rounds(migration: &wire::Migration) -> String {
-    let row = |round: &wire::Round| {
+    let row = |round: &wire::PreCopyRound| {
         vec![
             round.number.to_string(),
             bytes(round.sent_bytes),
@@ -152,13 +158,13 @@ pub(crate) fn rounds(migration: &wire::Migration) -> String {
 /// Renders a table of the timed steps on a migration's source and target, or an empty string if there are
 /// none.
 pub(crate) fn steps(migration: &wire::Migration) -> String {
-    let row = |step: &wire::Step| {
+    let row = |step: &wire::MigrationStep| {
         let node = match step.side() {
             wire::Side::Source => migration.source.clone(),
             wire::Side::Target => migration.target.clone(),
             wire::Side::Unspecified => String::new(),
         };
-        vec![word::side(step.side()).to_owned(), node, step.name.clone(), micros(step.took_us)]
+        vec![enum_name::side(step.side()).to_owned(), node, step.name.clone(), micros(step.took_us)]
     };
     let rows: Vec<_> = migration.steps.iter().map(row).collect();
     if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "DURATION"], rows) }

@@ -1,17 +1,17 @@
 //! Progress indicators on stderr. On a terminal they are redrawn in place; otherwise each change is printed
 //! as a new line.
 
-use super::Out;
-use super::migration::{going, is_lent};
-use super::text::{bytes, setting, span};
-use super::word;
+use super::Printer;
+use super::enum_name;
+use super::migration::{format_progress, is_in_postcopy};
+use super::text::{bytes, manifest_duration, span};
 use dray_proto::v1::{Migration, MigrationPhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Interval between spinner frames.
-const TICK: Duration = Duration::from_millis(80);
+const SPINNER_INTERVAL: Duration = Duration::from_millis(80);
 
 fn style(template: &str) -> ProgressStyle {
     // A malformed template is a bug, but the default style still works.
@@ -21,32 +21,32 @@ fn style(template: &str) -> ProgressStyle {
 }
 
 /// A spinner with a message that describes what the command is waiting for.
-pub(crate) struct Waiting {
+pub(crate) struct Spinner {
     bar: Option<ProgressBar>,
-    said: String,
+    message: String,
 }
 
-impl Waiting {
+impl Spinner {
     /// Starts a spinner, which is drawn only if stderr is a terminal.
-    pub(crate) fn new(out: &Out) -> Waiting {
+    pub(crate) fn new(out: &Printer) -> Spinner {
         let bar = out.is_live().then(|| {
             let bar = ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}"));
-            bar.enable_steady_tick(TICK);
+            bar.enable_steady_tick(SPINNER_INTERVAL);
             bar
         });
-        Waiting { bar, said: String::new() }
+        Spinner { bar, message: String::new() }
     }
 
     /// Starts a spinner at the bottom of a multi-line progress display.
-    pub(crate) fn within(lines: &MultiProgress) -> Waiting {
+    pub(crate) fn within(lines: &MultiProgress) -> Spinner {
         let bar = lines.add(ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}")));
-        bar.enable_steady_tick(TICK);
-        Waiting { bar: Some(bar), said: String::new() }
+        bar.enable_steady_tick(SPINNER_INTERVAL);
+        Spinner { bar: Some(bar), message: String::new() }
     }
 
     /// Sets the spinner's message. Without a terminal, prints the message if it changed.
-    pub(crate) fn say(&mut self, out: &mut Out, text: String) {
-        if text == self.said {
+    pub(crate) fn set_message(&mut self, out: &mut Printer, text: String) {
+        if text == self.message {
             return;
         }
         out.awaited.clone_from(&text);
@@ -54,16 +54,20 @@ impl Waiting {
             Some(bar) => bar.set_message(text.clone()),
             None => out.note(&text),
         }
-        self.said = text;
+        self.message = text;
     }
 
     /// Sets the spinner's message. Without a terminal, prints only the first message.
-    pub(crate) fn say_quietly(&mut self, out: &mut Out, text: String) {
-        if self.bar.is_some() || self.said.is_empty() { self.say(out, text) } else { out.awaited = text }
+    pub(crate) fn set_message_quietly(&mut self, out: &mut Printer, text: String) {
+        if self.bar.is_some() || self.message.is_empty() {
+            self.set_message(out, text)
+        } else {
+            out.awaited = text
+        }
     }
 
     /// Prints a permanent line above the spinner.
-    pub(crate) fn keep(&mut self, out: &mut Out, text: &str) {
+    pub(crate) fn print_above(&mut self, out: &mut Printer, text: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| out.note(text)),
             None => out.note(text),
@@ -71,7 +75,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Spinner {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -80,20 +84,20 @@ impl Drop for Waiting {
 }
 
 /// A progress bar for a file upload.
-pub(crate) struct Sending {
+pub(crate) struct UploadProgress {
     bar: Option<ProgressBar>,
 }
 
-impl Sending {
+impl UploadProgress {
     /// Starts a progress bar for an upload of `total` bytes.
-    pub(crate) fn new(out: &Out, total: u64) -> Sending {
+    pub(crate) fn new(out: &Printer, total: u64) -> UploadProgress {
         let template = "{spinner} {bar:30} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {msg}";
         let bar = out.is_live().then(|| {
             let bar = ProgressBar::new(total).with_style(style(template));
-            bar.enable_steady_tick(TICK);
+            bar.enable_steady_tick(SPINNER_INTERVAL);
             bar
         });
-        Sending { bar }
+        UploadProgress { bar }
     }
 
     /// Returns a callback that takes the total number of bytes sent so far.
@@ -110,7 +114,7 @@ impl Sending {
     }
 }
 
-impl Drop for Sending {
+impl Drop for UploadProgress {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -119,31 +123,31 @@ impl Drop for Sending {
 }
 
 /// A progress indicator for a download of unknown size.
-pub(crate) struct Receiving {
+pub(crate) struct DownloadProgress {
     bar: Option<ProgressBar>,
 }
 
-impl Receiving {
+impl DownloadProgress {
     /// Starts the download indicator at zero bytes.
-    pub(crate) fn new(out: &Out) -> Receiving {
+    pub(crate) fn new(out: &Printer) -> DownloadProgress {
         let bar = out.is_live().then(|| {
             let bar = ProgressBar::new_spinner();
             let bar = bar.with_style(style("{spinner} {binary_bytes} {binary_bytes_per_sec}"));
-            bar.enable_steady_tick(TICK);
+            bar.enable_steady_tick(SPINNER_INTERVAL);
             bar
         });
-        Receiving { bar }
+        DownloadProgress { bar }
     }
 
     /// Sets the total number of bytes received so far.
-    pub(crate) fn say(&self, received: u64) {
+    pub(crate) fn set_received(&self, received: u64) {
         if let Some(bar) = &self.bar {
             bar.set_position(received);
         }
     }
 }
 
-impl Drop for Receiving {
+impl Drop for DownloadProgress {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -152,70 +156,70 @@ impl Drop for Receiving {
 }
 
 /// Displays the phases and progress of one or more migrations.
-pub(crate) struct Phases {
+pub(crate) struct MigrationDisplay {
     /// The multi-line progress display, or `None` if stderr isn't a terminal.
     lines: Option<MultiProgress>,
-    followed: BTreeMap<String, Followed>,
+    followed: BTreeMap<String, DisplayState>,
     /// Whether several migrations are shown, so that each line must name its migration.
-    several: bool,
+    is_multiple: bool,
 }
 
 /// The display state of one migration.
 #[derive(Default)]
-struct Followed {
-    doing: Option<Waiting>,
+struct DisplayState {
+    spinner: Option<Spinner>,
     /// Number of phases already printed.
-    said: usize,
+    phases_printed: usize,
     round: u32,
 }
 
-impl Phases {
-    /// Creates an empty display. Set `several` if it will show more than one migration.
-    pub(crate) fn new(out: &Out, several: bool) -> Phases {
+impl MigrationDisplay {
+    /// Creates an empty display. Set `is_multiple` if it will show more than one migration.
+    pub(crate) fn new(out: &Printer, is_multiple: bool) -> MigrationDisplay {
         let lines = out.is_live().then(MultiProgress::new);
-        Phases { lines, followed: BTreeMap::new(), several }
+        MigrationDisplay { lines, followed: BTreeMap::new(), is_multiple }
     }
 
     /// Prints the phases that a migration has entered since the last call, and its progress. With several
     /// migrations and no terminal, prints nothing; each migration gets one summary line at the end.
-    pub(crate) fn update(&mut self, out: &mut Out, migration: &Migration) {
+    pub(crate) fn update(&mut self, out: &mut Printer, migration: &Migration) {
         let followed = self.followed.entry(migration.name.clone()).or_default();
         let about =
-            if self.several { format!("{} {} ", migration.name, migration.task) } else { String::new() };
-        if self.several && self.lines.is_none() {
-            if let Some(text) = doing(migration) {
+            if self.is_multiple { format!("{} {} ", migration.name, migration.task) } else { String::new() };
+        if self.is_multiple && self.lines.is_none() {
+            if let Some(text) = current_activity(migration) {
                 out.awaited = format!("{about}{text}");
             }
             return;
         }
-        if followed.doing.is_none() {
-            followed.doing = self.lines.as_ref().map(Waiting::within);
+        if followed.spinner.is_none() {
+            followed.spinner = self.lines.as_ref().map(Spinner::within);
         }
-        for i in followed.said..migration.history.len() {
-            let line = entered(migration, i);
-            match &mut followed.doing {
+        for i in followed.phases_printed..migration.history.len() {
+            let line = phase_line(migration, i);
+            match &mut followed.spinner {
                 None => out.note(format_args!("{}: {line}", migration.task)),
                 Some(doing) => {
-                    let went_well = migration.history[i].phase() != MigrationPhase::Aborted;
-                    let mark = out.mark(went_well);
-                    doing.keep(out, &format!("{mark} {about}{line}"));
+                    let succeeded = migration.history[i].phase() != MigrationPhase::Aborted;
+                    let mark = out.mark(succeeded);
+                    doing.print_above(out, &format!("{mark} {about}{line}"));
                 }
             }
         }
-        followed.said = followed.said.max(migration.history.len());
-        followed.say(out, migration, &about);
+        followed.phases_printed = followed.phases_printed.max(migration.history.len());
+        followed.show_activity(out, migration, &about);
     }
 }
 
-impl Followed {
+impl DisplayState {
     /// Shows the migration's current activity. Without a terminal, prints it once per pre-copy round.
-    fn say(&mut self, out: &mut Out, migration: &Migration, about: &str) {
+    fn show_activity(&mut self, out: &mut Printer, migration: &Migration, about: &str) {
         let round = migration.progress.map_or(0, |progress| progress.round);
-        let doing = doing(migration);
+        let doing = current_activity(migration);
         out.awaited = doing.as_ref().map_or_else(String::new, |text| format!("{about}{text}"));
-        match (&mut self.doing, doing) {
-            (Some(waiting), Some(text)) => waiting.say(out, format!("{about}{text}")),
-            (Some(_), None) => self.doing = None,
+        match (&mut self.spinner, doing) {
+            (Some(waiting), Some(text)) => waiting.set_message(out, format!("{about}{text}")),
+            (Some(_), None) => self.spinner = None,
             (None, Some(text)) if round > self.round && migration.phase() == MigrationPhase::PreCopy => {
                 out.note(format_args!("{}: {text}", migration.task))
             }
@@ -226,9 +230,9 @@ impl Followed {
 }
 
 /// Formats entry `i` of a migration's history: the phase name and the time since the previous phase.
-fn entered(migration: &Migration, i: usize) -> String {
+fn phase_line(migration: &Migration, i: usize) -> String {
     let time = &migration.history[i];
-    let phase = word::migration_phase(time.phase());
+    let phase = enum_name::migration_phase(time.phase());
     match i.checked_sub(1).and_then(|i| migration.history.get(i)) {
         Some(before) => format!("{phase:<10} {:>9}", span(time.at_ms.saturating_sub(before.at_ms))),
         None => phase.to_owned(),
@@ -236,7 +240,7 @@ fn entered(migration: &Migration, i: usize) -> String {
 }
 
 /// Describes what a migration is doing in its current phase, or returns `None` if it has finished.
-pub(crate) fn doing(migration: &Migration) -> Option<String> {
+pub(crate) fn current_activity(migration: &Migration) -> Option<String> {
     let Migration { source, target, .. } = migration;
     Some(match migration.phase() {
         MigrationPhase::Unspecified => return None,
@@ -251,7 +255,7 @@ pub(crate) fn doing(migration: &Migration) -> Option<String> {
             format!("task frozen; copying the remaining state from {source} to {target}")
         }
         MigrationPhase::Committed => format!("resuming the task on {target}"),
-        MigrationPhase::Resumed if is_lent(migration) => {
+        MigrationPhase::Resumed if is_in_postcopy(migration) => {
             let left = migration.progress.map_or(0, |progress| progress.remaining_bytes);
             let how_much = if left > 0 { bytes(left) } else { "some memory".into() };
             format!("task running on {target}; {how_much} still on {source}")
@@ -268,8 +272,8 @@ fn copying(migration: &Migration) -> String {
     match &migration.progress {
         None => format!("pre-copying memory from {source} to {target}"),
         Some(progress) => {
-            let budget = migration.terms.unwrap_or_default().downtime_budget_ms;
-            format!("{} (budget {})", going(progress), setting(budget))
+            let budget = migration.params.unwrap_or_default().downtime_budget_ms;
+            format!("{} (budget {})", format_progress(progress), manifest_duration(budget))
         }
     }
 }

@@ -32,7 +32,10 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
 
 /// Renders a table of the tasks that will be migrated and those that are blocked. Returns `None` if there are
 /// neither.
-pub(crate) fn plan(moving: impl Iterator<Item = [String; 3]>, blocked: &[wire::Blocked]) -> Option<String> {
+pub(crate) fn plan(
+    moving: impl Iterator<Item = [String; 3]>,
+    blocked: &[wire::BlockedTask],
+) -> Option<String> {
     let moving = moving.map(Vec::from);
     let blocked = blocked.iter().map(|b| vec![b.task.clone(), "blocked".into(), b.reason.clone()]);
     let rows: Vec<_> = moving.chain(blocked).collect();

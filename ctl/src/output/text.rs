@@ -4,17 +4,17 @@ use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The latest timestamp that RFC 3339 can represent (the end of year 9999), in Unix microseconds.
-const LAST_US: u64 = 253_402_300_799_999_999;
+const RFC3339_MAX_US: u64 = 253_402_300_799_999_999;
 
 /// Formats Unix milliseconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339(ms: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_millis(ms.min(LAST_US / 1000));
+    let time = UNIX_EPOCH + Duration::from_millis(ms.min(RFC3339_MAX_US / 1000));
     humantime::format_rfc3339_millis(time).to_string()
 }
 
 /// Formats Unix microseconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339_micros(us: u64) -> String {
-    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(us.min(LAST_US))).to_string()
+    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(us.min(RFC3339_MAX_US))).to_string()
 }
 
 /// Formats an age compactly, like kubectl's AGE column: `45s`, `3m5s`, `24h`.
@@ -71,7 +71,7 @@ pub(crate) fn bytes(bytes: u64) -> String {
 }
 
 /// Formats millicores as a number of CPUs: `1.4`.
-pub(crate) fn processors(millis: u64) -> String {
+pub(crate) fn cpu_cores(millis: u64) -> String {
     (millis as f64 / 1000.0).to_string()
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn share(part: u64, whole: u64, text: fn(u64) -> String) -> String {
 }
 
 /// Formats a number with `text`, or returns an empty string for zero, which means unknown.
-pub(crate) fn known(value: u64, text: fn(u64) -> String) -> String {
+pub(crate) fn if_known(value: u64, text: fn(u64) -> String) -> String {
     if value == 0 { String::new() } else { text(value) }
 }
 
@@ -97,13 +97,13 @@ pub(crate) fn micros(us: u64) -> String {
 }
 
 /// Formats milliseconds in manifest syntax: `100ms`, `10m`.
-pub(crate) fn setting(ms: u64) -> String {
+pub(crate) fn manifest_duration(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string()
 }
 
 /// Formats milliseconds for a duration that may be long: `312 ms`, `4.21 s`, `10m 5s`.
 pub(crate) fn span(ms: u64) -> String {
-    if ms < 100_000 { millis(ms) } else { setting(ms / 1000 * 1000) }
+    if ms < 100_000 { millis(ms) } else { manifest_duration(ms / 1000 * 1000) }
 }
 
 /// Formats milliseconds in a suitable unit: `12 ms`, `2.50 s`.

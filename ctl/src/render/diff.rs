@@ -1,7 +1,7 @@
 //! Renders the changes that `apply` would make as a unified diff of workload specs.
 
-use crate::manifest::Spec;
-use crate::output::{Out, Tint, yaml};
+use crate::manifest::ManifestSpec;
+use crate::output::{Printer, TextStyle, yaml};
 use dray_proto::v1 as wire;
 use similar::TextDiff;
 
@@ -20,21 +20,21 @@ pub(crate) fn specs(
 fn text(spec: Option<wire::WorkloadSpec>) -> anyhow::Result<String> {
     match spec {
         None => Ok(String::new()),
-        Some(spec) => yaml(&Spec::try_from(spec)?),
+        Some(spec) => yaml(&ManifestSpec::try_from(spec)?),
     }
 }
 
 /// Prints a diff, colored on a terminal.
-pub(crate) fn print(out: &mut Out, diff: &str) -> std::io::Result<()> {
+pub(crate) fn print(out: &mut Printer, diff: &str) -> std::io::Result<()> {
     for line in diff.lines() {
         let tint = match line.as_bytes().first() {
-            _ if line.starts_with("+++") || line.starts_with("---") => Some(Tint::Bold),
-            Some(b'+') => Some(Tint::Green),
-            Some(b'-') => Some(Tint::Red),
-            Some(b'@') => Some(Tint::Cyan),
+            _ if line.starts_with("+++") || line.starts_with("---") => Some(TextStyle::Bold),
+            Some(b'+') => Some(TextStyle::Green),
+            Some(b'-') => Some(TextStyle::Red),
+            Some(b'@') => Some(TextStyle::Cyan),
             Some(_) | None => None,
         };
-        let line = tint.map_or_else(|| line.to_owned(), |tint| out.tinted(tint, line));
+        let line = tint.map_or_else(|| line.to_owned(), |tint| out.styled(tint, line));
         out.line(line)?;
     }
     Ok(())

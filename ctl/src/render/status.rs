@@ -2,7 +2,7 @@
 
 use crate::object::{Object, is_running};
 use crate::output::table::plain;
-use crate::output::{Format, Out, Style};
+use crate::output::{Format, PrintOptions, Printer};
 use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(crate) struct StatusView<'a> {
     refused_nodes: BTreeMap<&'a str, &'a str>,
     cluster_cidr: &'a str,
     index: u64,
-    level: u32,
+    cluster_version: u32,
     schedulers: Vec<SchedulerView<'a>>,
     /// Number of nodes per agent version.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -47,7 +47,7 @@ struct SchedulerView<'a> {
     term: u64,
     applied: u64,
     version: &'a str,
-    level: u32,
+    cluster_version: u32,
 }
 
 /// The total and ready counts of nodes or tasks.
@@ -81,7 +81,7 @@ impl<'a> StatusView<'a> {
             refused_nodes: refused_nodes(status),
             cluster_cidr: &status.cluster_cidr,
             index: status.index,
-            level: status.level,
+            cluster_version: status.cluster_version,
             schedulers: status.schedulers.iter().map(|one| scheduler(status, one)).collect(),
             agents: agents(nodes.unwrap_or_default()),
             nodes: nodes.map(|nodes| Counts::of(nodes, is_ready)),
@@ -103,26 +103,26 @@ fn is_member(status: &StatusResponse, scheduler: &SchedulerStatus) -> bool {
 /// Returns the nodes that schedulers reject, with reasons. If the cluster has a leader, only rejections by
 /// its members count.
 fn refused_nodes(status: &StatusResponse) -> BTreeMap<&str, &str> {
-    let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !is_led(status));
+    let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
     schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
 }
 
 /// Whether the responding scheduler can reach a quorum of the cluster's schedulers.
-pub(crate) fn has_majority(status: &StatusResponse) -> bool {
+pub(crate) fn has_quorum(status: &StatusResponse) -> bool {
     2 * status.schedulers.iter().filter(|one| is_member(status, one)).count() > status.schedulers.len()
 }
 
 /// Whether the cluster has both a leader and a quorum.
-pub(crate) fn is_led(status: &StatusResponse) -> bool {
-    has_majority(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
+pub(crate) fn has_leader(status: &StatusResponse) -> bool {
+    has_quorum(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
 }
 
 /// Whether the cluster is fully healthy: it has a leader, isn't on hold, and all schedulers and nodes are
 /// available.
-pub(crate) fn is_well(status: &StatusResponse, nodes: &[Object]) -> bool {
+pub(crate) fn is_healthy(status: &StatusResponse, nodes: &[Object]) -> bool {
     let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
     let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
-    is_led(status) && serves_all && is_complete && nodes.iter().all(is_ready)
+    has_leader(status) && serves_all && is_complete && nodes.iter().all(is_ready)
 }
 
 fn is_ready(node: &Object) -> bool {
@@ -131,16 +131,18 @@ fn is_ready(node: &Object) -> bool {
 
 /// Prints the cluster status in the requested format.
 pub(crate) fn print(
-    out: &mut Out,
+    out: &mut Printer,
     status: &StatusResponse,
     nodes: &[Object],
     tasks: &[Object],
-    style: Style,
+    style: PrintOptions,
 ) -> anyhow::Result<()> {
     let view = StatusView::of(status, Some(nodes), Some(tasks));
     match style.format {
         Format::Data(encoding) => out.data(encoding, &view),
-        Format::Table | Format::Wide | Format::Name => Ok(out.bytes(text(&view, is_led(status)).as_bytes())?),
+        Format::Table | Format::Wide | Format::Name => {
+            Ok(out.bytes(text(&view, has_leader(status)).as_bytes())?)
+        }
     }
 }
 
@@ -155,7 +157,7 @@ fn scheduler<'a>(status: &StatusResponse, scheduler: &'a SchedulerStatus) -> Sch
         term: scheduler.term,
         applied: scheduler.applied,
         version: &scheduler.version,
-        level: scheduler.level,
+        cluster_version: scheduler.cluster_version,
     }
 }
 
@@ -171,34 +173,36 @@ fn agents(nodes: &[Object]) -> BTreeMap<&str, usize> {
     agents
 }
 
-fn text(view: &StatusView<'_>, is_led: bool) -> String {
+fn text(view: &StatusView<'_>, has_leader: bool) -> String {
     let rows = view.schedulers.iter().map(|scheduler| {
         let role = match (scheduler.reachable, scheduler.leader) {
             (false, _) => "unreachable",
             (true, _) if scheduler.cluster_id.is_empty() => "no data",
             (true, _) if !scheduler.member => "other cluster",
-            (true, _) if !is_led => "no leader",
+            (true, _) if !has_leader => "no leader",
             (true, true) => "leader",
             (true, false) => "follower",
         };
-        let said = |text: String| if scheduler.reachable { text } else { "-".to_owned() };
+        let if_reachable = |text: String| if scheduler.reachable { text } else { "-".to_owned() };
         vec![
             scheduler.id.to_string(),
             scheduler.address.to_owned(),
             role.to_owned(),
-            said(scheduler.term.to_string()),
-            said(scheduler.applied.to_string()),
-            said(scheduler.version.to_owned()),
-            said(scheduler.level.to_string()),
+            if_reachable(scheduler.term.to_string()),
+            if_reachable(scheduler.applied.to_string()),
+            if_reachable(scheduler.version.to_owned()),
+            if_reachable(scheduler.cluster_version.to_string()),
         ]
     });
-    let mut text =
-        plain(&["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "CLUSTER VERSION"], rows.collect());
+    let mut text = plain(
+        &["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "CLUSTER VERSION"],
+        rows.collect(),
+    );
     text.extend(warnings(view).iter().map(|warning| format!("\n{warning}\n")));
     if view.cluster_id.is_empty() {
         return text;
     }
-    if !is_led {
+    if !has_leader {
         let (heard, all) = (view.schedulers.iter().filter(|one| one.member).count(), view.schedulers.len());
         text.push_str(&format!(
             "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
@@ -217,7 +221,7 @@ fn text(view: &StatusView<'_>, is_led: bool) -> String {
         nodes.all,
         tasks.ready,
         tasks.all,
-        view.level,
+        view.cluster_version,
         if agents.is_empty() { "none".into() } else { agents.join(", ") },
         view.cluster_cidr,
         view.index
@@ -229,12 +233,13 @@ fn text(view: &StatusView<'_>, is_led: bool) -> String {
 fn warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
-        warnings
-            .push("no scheduler has any data; run `clusterctl cluster bootstrap` to create a new cluster".into());
+        warnings.push(
+            "no scheduler has any data; run `clusterctl cluster bootstrap` to create a new cluster".into(),
+        );
     }
-    let strangers =
+    let non_members =
         view.schedulers.iter().filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
-    warnings.extend(strangers.map(|one| {
+    warnings.extend(non_members.map(|one| {
         let has = match one.cluster_id {
             "" => "has lost its data".into(),
             other => format!("belongs to cluster {other}"),
@@ -254,9 +259,13 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             seen.concat()
         ));
     }
-    let is_news = |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
-    let refused: Vec<String> =
-        view.refused_nodes.iter().filter(is_news).map(|(node, why)| format!("\n  {node}: {why}")).collect();
+    let is_unreported = |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
+    let refused: Vec<String> = view
+        .refused_nodes
+        .iter()
+        .filter(is_unreported)
+        .map(|(node, why)| format!("\n  {node}: {why}"))
+        .collect();
     if !refused.is_empty() {
         let what = "these nodes are rejected by the schedulers; their containers, images and volumes are left untouched";
         warnings.push(format!("{what}; see docs/recovery.md{}", refused.concat()));

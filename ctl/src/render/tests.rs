@@ -3,10 +3,10 @@
 //! code.
 
 use super::*;
-use crate::object::{Kind, task_status};
+use crate::object::{ObjectKind, task_status};
 use crate::output::Encoding;
-use crate::output::tests::Written;
-use crate::output::{Format, Style};
+use crate::output::tests::CapturedOutput;
+use crate::output::{Format, PrintOptions};
 use dray_proto::v1 as wire;
 use std::path::Path;
 
@@ -75,7 +75,7 @@ fn task() -> wire::Task {
         ip: "10.88.0.9".into(),
         mac: "02:d7:0a:58:00:09".into(),
         node: "node-1".into(),
-        desired: wire::Desired::Run.into(),
+        desired: wire::DesiredState::Run.into(),
         phase: wire::TaskPhase::Running.into(),
         created_ms: THEN_MS,
         since_ms: THEN_MS + 1_234,
@@ -87,7 +87,7 @@ fn task() -> wire::Task {
 }
 
 /// Returns four tasks: one running, one pending, one OOM-killed and one unready.
-fn troubled() -> Vec<Object> {
+fn sample_tasks() -> Vec<Object> {
     let pending = wire::Task {
         id: "redis-1".into(),
         node: String::new(),
@@ -151,10 +151,10 @@ fn node() -> wire::Node {
     }
 }
 
-fn terms() -> wire::MigrationTerms {
-    wire::MigrationTerms {
+fn params() -> wire::MigrationParams {
+    wire::MigrationParams {
         mode: wire::MigrationMode::Auto.into(),
-        engine: wire::Engine::WriteProtect.into(),
+        engine: wire::TrackingEngine::WriteProtect.into(),
         downtime_budget_ms: 100,
         timeout_ms: 600_000,
         on_timeout: wire::OnTimeout::Cancel.into(),
@@ -163,8 +163,8 @@ fn terms() -> wire::MigrationTerms {
     }
 }
 
-fn round(number: u32, sent_bytes: u64, dirty_bytes: u64, took_us: u64) -> wire::Round {
-    wire::Round { number, sent_bytes, dirty_bytes, took_us }
+fn round(number: u32, sent_bytes: u64, dirty_bytes: u64, took_us: u64) -> wire::PreCopyRound {
+    wire::PreCopyRound { number, sent_bytes, dirty_bytes, took_us }
 }
 
 /// Returns a migration in the pre-copy phase.
@@ -182,9 +182,9 @@ fn copying() -> wire::Migration {
         memory_bytes: 0,
         freeze_us: 0,
         sent: None,
-        progress: Some(wire::Progress {
+        progress: Some(wire::TransferStatus {
             round: 2,
-            sent: Some(wire::Bytes { memory: 300 << 20, files: 1 << 20, checkpoint: 0 }),
+            sent: Some(wire::TransferBytes { memory: 300 << 20, files: 1 << 20, checkpoint: 0 }),
             remaining_bytes: 14 << 20,
             dirty_bytes_per_s: 40 << 20,
             bandwidth_bytes_per_s: 110 << 20,
@@ -213,10 +213,10 @@ fn migration() -> wire::Migration {
         (Resumed, 2_009),
         (Cleaned, 3_250),
     ];
-    let step = |side: wire::Side, name: &str, at_us, took_us| wire::Step {
+    let step = |side: wire::Side, name: &str, at_us, took_us| wire::MigrationStep {
         side: side.into(),
         name: name.into(),
-        began_us: THEN_MS * 1_000 + at_us,
+        started_us: THEN_MS * 1_000 + at_us,
         took_us,
     };
     wire::Migration {
@@ -240,9 +240,9 @@ fn migration() -> wire::Migration {
         memory_bytes: 256 << 20,
         freeze_us: 78_700,
         deadline_ms: THEN_MS + 60_000,
-        terms: Some(terms()),
+        params: Some(params()),
         rounds: vec![round(1, 256 << 20, 14 << 20, 1_700_000), round(2, 14 << 20, 900_000, 110_000)],
-        sent: Some(wire::Bytes { memory: 268_000_000, files: 1_200_000, checkpoint: 800_000 }),
+        sent: Some(wire::TransferBytes { memory: 268_000_000, files: 1_200_000, checkpoint: 800_000 }),
         frozen_bytes: 1_700_000,
         ..Default::default()
     }
@@ -271,7 +271,7 @@ fn checkpoint() -> wire::Checkpoint {
             size_bytes: 11 << 20,
             at_ms: THEN_MS + 1_400,
         }),
-        figures: Some(wire::CheckpointFigures {
+        stats: Some(wire::CheckpointStats {
             memory_bytes: 256 << 20,
             content_bytes: 40 << 20,
             freeze_us: 48_300,
@@ -283,7 +283,7 @@ fn checkpoint() -> wire::Checkpoint {
 }
 
 /// Returns two unusable checkpoints: one failed, and one whose file is no longer on any node.
-fn useless() -> [wire::Checkpoint; 2] {
+fn unusable_checkpoints() -> [wire::Checkpoint; 2] {
     let failed = wire::Checkpoint {
         name: "redis-0-60".into(),
         phase: wire::CheckpointPhase::Failed.into(),
@@ -291,7 +291,7 @@ fn useless() -> [wire::Checkpoint; 2] {
         failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
         leave_running: false,
         file: None,
-        figures: None,
+        stats: None,
         holders: Vec::new(),
         ..checkpoint()
     };
@@ -332,9 +332,9 @@ fn volumes() -> Vec<Object> {
         created_ms: THEN_MS,
         task: "db-0".into(),
         dir: "db-0.data.1700000000000@m-7".into(),
-        copy_node: "node-3".into(),
-        copy_ms: NOW_MS - 42_000,
-        copy_dir: "db-0.data.1700000000000@c-90".into(),
+        replica_node: "node-3".into(),
+        replica_ms: NOW_MS - 42_000,
+        replica_dir: "db-0.data.1700000000000@c-90".into(),
         replication_error: "failed to replicate to node-3: No space left on device".into(),
         reserved_bytes: 10 << 30,
         usage: Some(wire::VolumeUsage {
@@ -351,9 +351,9 @@ fn volumes() -> Vec<Object> {
         node: "node-1".into(),
         task: String::new(),
         dir: "db-0.data.1690000000000@1".into(),
-        copy_node: String::new(),
-        copy_ms: 0,
-        copy_dir: String::new(),
+        replica_node: String::new(),
+        replica_ms: 0,
+        replica_dir: String::new(),
         replication_error: String::new(),
         usage: None,
         ..used.clone()
@@ -362,7 +362,7 @@ fn volumes() -> Vec<Object> {
 }
 
 /// Returns sample objects, grouped by kind.
-fn samples() -> Vec<(Kind, Vec<Object>)> {
+fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
     let aborted = wire::Migration {
         name: "m-4".into(),
         phase: wire::MigrationPhase::Aborted.into(),
@@ -381,22 +381,25 @@ fn samples() -> Vec<(Kind, Vec<Object>)> {
         ..migration()
     };
     vec![
-        (Kind::Workload, vec![Object::Workload(workload())]),
-        (Kind::Task, troubled()),
-        (Kind::Node, vec![Object::Node(node())]),
-        (Kind::Migration, [migration(), aborted, copying()].map(Object::Migration).to_vec()),
-        (Kind::Checkpoint, [checkpoint()].into_iter().chain(useless()).map(Object::Checkpoint).collect()),
-        (Kind::Image, vec![Object::Image(image())]),
-        (Kind::Volume, volumes()),
-        (Kind::Event, vec![Object::Event(event())]),
+        (ObjectKind::Workload, vec![Object::Workload(workload())]),
+        (ObjectKind::Task, sample_tasks()),
+        (ObjectKind::Node, vec![Object::Node(node())]),
+        (ObjectKind::Migration, [migration(), aborted, copying()].map(Object::Migration).to_vec()),
+        (
+            ObjectKind::Checkpoint,
+            [checkpoint()].into_iter().chain(unusable_checkpoints()).map(Object::Checkpoint).collect(),
+        ),
+        (ObjectKind::Image, vec![Object::Image(image())]),
+        (ObjectKind::Volume, volumes()),
+        (ObjectKind::Event, vec![Object::Event(event())]),
     ]
 }
 
-/// Captures the output of [`Out::objects`].
+/// Captures the output of [`Printer::objects`].
 fn shown(objects: &[Object], format: Format, single: bool) -> String {
-    let written = Written::default();
-    let mut out = Out::to(written.clone());
-    out.objects(objects, Style { format, headers: true, now_ms: NOW_MS }, single).unwrap();
+    let written = CapturedOutput::default();
+    let mut out = Printer::to(written.clone());
+    out.objects(objects, PrintOptions { format, headers: true, now_ms: NOW_MS }, single).unwrap();
     written.text()
 }
 
@@ -404,14 +407,17 @@ fn shown(objects: &[Object], format: Format, single: bool) -> String {
 fn tables() {
     for (kind, objects) in samples() {
         let tables = shown(&objects, Format::Table, false) + "\n" + &shown(&objects, Format::Wide, false);
-        check(&format!("{}.table.txt", kind.word()), &tables);
+        check(&format!("{}.table.txt", kind.singular()), &tables);
     }
 }
 
 #[test]
 fn json_and_yaml() {
     for (kind, objects) in samples() {
-        check(&format!("{}.json", kind.word()), &shown(&objects[..1], Format::Data(Encoding::Json), true));
+        check(
+            &format!("{}.json", kind.singular()),
+            &shown(&objects[..1], Format::Data(Encoding::Json), true),
+        );
     }
     let all: Vec<Object> = samples().into_iter().flat_map(|(_, objects)| objects).collect();
     check("list.yaml", &shown(&all, Format::Data(Encoding::Yaml), false));
@@ -431,20 +437,20 @@ fn names() {
 fn descriptions() {
     for (kind, objects) in samples() {
         let mut parts = Vec::new();
-        if matches!(kind, Kind::Workload | Kind::Node) {
-            parts.push((Kind::Task, troubled()));
+        if matches!(kind, ObjectKind::Workload | ObjectKind::Node) {
+            parts.push((ObjectKind::Task, sample_tasks()));
         }
-        if kind != Kind::Image {
-            parts.push((Kind::Event, vec![Object::Event(event())]));
+        if kind != ObjectKind::Image {
+            parts.push((ObjectKind::Event, vec![Object::Event(event())]));
         }
         let texts: Vec<String> =
             objects.iter().map(|object| describe(object, &parts, NOW_MS).unwrap()).collect();
-        check(&format!("{}.describe.txt", kind.word()), &texts.join("\n"));
+        check(&format!("{}.describe.txt", kind.singular()), &texts.join("\n"));
     }
 }
 
 #[test]
-fn a_printed_workload_is_a_manifest_with_a_status() {
+fn printed_workload_is_manifest_plus_status() {
     let mut value: serde_json::Value =
         serde_json::from_str(&shown(&[Object::Workload(workload())], Format::Data(Encoding::Json), true))
             .unwrap();
@@ -454,7 +460,7 @@ fn a_printed_workload_is_a_manifest_with_a_status() {
 }
 
 #[test]
-fn a_task_says_what_a_checkpoint_does_to_it() {
+fn task_status_shows_suspend_and_restore() {
     let stopped = wire::Task {
         phase: wire::TaskPhase::Stopped.into(),
         migration: String::new(),
@@ -472,7 +478,7 @@ fn a_task_says_what_a_checkpoint_does_to_it() {
 }
 
 #[test]
-fn a_diff_shows_what_changes() {
+fn diff_shows_spec_changes() {
     let mut after = workload().spec.unwrap();
     after.replicas = 5;
     let text = diff::specs("redis", workload().spec, Some(after)).unwrap();

@@ -1,8 +1,8 @@
 //! Arguments and gRPC helpers shared by the commands that operate on a single container.
 
-use crate::client::{ANSWER_BYTES, Client};
-use crate::error::{CallError, Usage};
-use crate::object::{Kind, bare};
+use crate::client::{Client, RESPONSE_BYTES_MAX};
+use crate::error::{CallError, UsageError};
+use crate::object::{ObjectKind, bare_name};
 use anyhow::Context;
 use dray_proto::v1::ContainerRef;
 use dray_proto::v1::containers_client::ContainersClient;
@@ -13,11 +13,11 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 /// Capacity of the request channel of a bidirectional stream, in messages.
-const QUEUE: usize = 16;
+const REQUEST_QUEUE_CAPACITY: usize = 16;
 
 /// Arguments that select one container of a task.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Named {
+pub(crate) struct ContainerArgs {
     /// Task name
     #[arg(value_name = "TASK")]
     task: String,
@@ -26,15 +26,15 @@ pub(crate) struct Named {
     container: Option<String>,
 }
 
-impl Named {
-    pub(crate) fn reference(&self) -> Result<ContainerRef, Usage> {
+impl ContainerArgs {
+    pub(crate) fn reference(&self) -> Result<ContainerRef, UsageError> {
         reference(&self.task, self.container.as_deref())
     }
 }
 
 /// Output formats for results that aren't cluster objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Listing {
+pub(crate) enum ReportFormat {
     /// Human-readable text
     #[default]
     Table,
@@ -42,12 +42,15 @@ pub(crate) enum Listing {
     Json,
 }
 
-pub(crate) fn reference(task: &str, container: Option<&str>) -> Result<ContainerRef, Usage> {
-    Ok(ContainerRef { task: bare(Kind::Task, task)?, container: container.unwrap_or_default().to_owned() })
+pub(crate) fn reference(task: &str, container: Option<&str>) -> Result<ContainerRef, UsageError> {
+    Ok(ContainerRef {
+        task: bare_name(ObjectKind::Task, task)?,
+        container: container.unwrap_or_default().to_owned(),
+    })
 }
 
 pub(crate) fn containers(channel: Channel) -> ContainersClient<Channel> {
-    ContainersClient::new(channel).max_decoding_message_size(ANSWER_BYTES)
+    ContainersClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Opens a bidirectional streaming call. The sender is returned only after a scheduler has accepted the first
@@ -59,16 +62,16 @@ pub(crate) async fn open_streams<Q: Clone, A>(
 ) -> anyhow::Result<(mpsc::Sender<Q>, Streaming<A>)> {
     let sender = RefCell::new(None);
     let attempt = async |channel| {
-        let (requests, queue) = mpsc::channel(QUEUE);
+        let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         requests.try_send(first.clone()).map_err(|_| Status::internal("request queue is full"))?;
         sender.replace(Some(requests));
         call(channel, ReceiverStream::new(queue)).await
     };
-    let answers = client.call(attempt).await?;
-    Ok((sender.take().context("failed to open the request stream")?, answers))
+    let responses = client.call(attempt).await?;
+    Ok((sender.take().context("failed to open the request stream")?, responses))
 }
 
 /// Receives the next message of a response stream, or `None` at its end.
-pub(crate) async fn next<A>(answers: &mut Streaming<A>) -> Result<Option<A>, CallError> {
-    answers.message().await.map_err(|status| CallError::Refused(status.into()))
+pub(crate) async fn next<A>(responses: &mut Streaming<A>) -> Result<Option<A>, CallError> {
+    responses.message().await.map_err(|status| CallError::Refused(status.into()))
 }

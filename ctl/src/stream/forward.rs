@@ -1,6 +1,6 @@
 //! Tunnels local connections to task ports through a scheduler.
 
-use crate::client::{ATTEMPT, Client, Patience};
+use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
 use crate::error::CallError;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::tasks_client::TasksClient;
@@ -12,42 +12,42 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Capacity of the channel toward the task, in messages.
-const QUEUE: usize = 16;
+const REQUEST_QUEUE_CAPACITY: usize = 16;
 /// Maximum number of data bytes per gRPC message.
-const PIECE: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// A tunneled connection to a port of a task.
-pub(crate) struct Line {
+pub(crate) struct Tunnel {
     requests: mpsc::Sender<ForwardRequest>,
-    answers: Streaming<ForwardResponse>,
+    responses: Streaming<ForwardResponse>,
 }
 
-impl Line {
+impl Tunnel {
     /// Connects to a port of a task, or of one of a workload's tasks.
-    pub(crate) async fn open(client: &Client, to: &str, port: u16) -> Result<Line, CallError> {
+    pub(crate) async fn open(client: &Client, to: &str, port: u16) -> Result<Tunnel, CallError> {
         let sender = RefCell::new(None);
         let call = async |channel| {
-            let (requests, queue) = mpsc::channel(QUEUE);
+            let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
             let start = ForwardStart { to: to.to_owned(), port: port.into() };
             let first = ForwardRequest { message: Some(Message::Start(start)) };
             requests.try_send(first).map_err(|_| Status::internal("request queue is full"))?;
             sender.replace(Some(requests));
-            let mut answers = TasksClient::new(channel).forward(ReceiverStream::new(queue)).await?;
+            let mut responses = TasksClient::new(channel).forward(ReceiverStream::new(queue)).await?;
             // The first response confirms that the task accepted the connection.
-            let _open = answers.get_mut().message().await?;
-            Ok(answers)
+            let _open = responses.get_mut().message().await?;
+            Ok(responses)
         };
-        let answers = client.call_with(Patience::Short, Some(ATTEMPT), call).await?;
+        let responses = client.call_with(RetryPolicy::FailFast, Some(ATTEMPT_TIMEOUT), call).await?;
         let closed = || CallError::Refused(Status::aborted("connection closed immediately").into());
-        Ok(Line { requests: sender.take().ok_or_else(closed)?, answers })
+        Ok(Tunnel { requests: sender.take().ok_or_else(closed)?, responses })
     }
 
     /// Copies data between `stream` and the task until both directions are closed.
-    pub(crate) async fn join(mut self, stream: impl AsyncRead + AsyncWrite) {
+    pub(crate) async fn relay(mut self, stream: impl AsyncRead + AsyncWrite) {
         let (mut from, mut to) = split(stream);
         let requests = self.requests;
-        let there = async move {
-            let mut piece = vec![0; PIECE];
+        let upstream = async move {
+            let mut piece = vec![0; CHUNK_BYTES];
             while let Ok(count @ 1..) = from.read(&mut piece).await {
                 let data = Message::Data(piece[..count].to_vec().into());
                 if requests.send(ForwardRequest { message: Some(data) }).await.is_err() {
@@ -55,8 +55,8 @@ impl Line {
                 }
             }
         };
-        let back = async {
-            while let Ok(Some(answer)) = self.answers.message().await {
+        let downstream = async {
+            while let Ok(Some(answer)) = self.responses.message().await {
                 if to.write_all(&answer.data).await.is_err() {
                     return;
                 }
@@ -64,6 +64,6 @@ impl Line {
             // Ignore errors: the local client may have disconnected already.
             let _ = to.shutdown().await;
         };
-        tokio::join!(there, back);
+        tokio::join!(upstream, downstream);
     }
 }

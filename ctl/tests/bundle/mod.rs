@@ -1,6 +1,6 @@
 //! Tests of `debug bundle`: what the archive contains, and what it must not.
 
-use crate::fake::{Schedulers, Script, Seen};
+use crate::fake::{Recorder, Schedulers, Script};
 use crate::{migration, no_leader, wait_until};
 use dray_proto::v1 as wire;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const SHORT: &str = "s3c";
 
 /// Scripts a scheduler whose workload leaks a secret in its environment, arguments, status messages, events
 /// and logs.
-fn telltale(logs: Seen<wire::LogsRequest>) -> Script {
+fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
     Script {
         status: Box::new(|_| {
             let scheduler = wire::SchedulerStatus { id: 2, leader: true, term: 7, ..Default::default() };
@@ -110,16 +110,16 @@ fn only_file(dir: &Path) -> std::path::PathBuf {
 }
 
 #[test]
-fn no_value_of_a_variable_is_anywhere_and_what_is_missing_is_said() {
-    let asked = Seen::default();
-    let schedulers = Schedulers::new().with_dead_one().with(telltale(asked.clone()));
+fn redacts_env_values_and_reports_missing_parts() {
+    let requests = Recorder::default();
+    let schedulers = Schedulers::new().with_dead_socket().with(leaky_script(requests.clone()));
     let dir = tempfile::tempdir().unwrap();
     let output = schedulers.clusterctl("debug bundle").current_dir(dir.path()).output().unwrap();
-    let (said, err) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
+    let (out, err) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
     assert_eq!(output.status.code(), Some(0), "{err}");
     let file = only_file(dir.path());
     let name = file.file_name().unwrap().to_str().unwrap();
-    assert!(name.starts_with("dray-debug-") && said.starts_with(&format!("wrote {name} (")), "{said}");
+    assert!(name.starts_with("dray-debug-") && out.starts_with(&format!("wrote {name} (")), "{out}");
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
     let files = unpack(&file);
@@ -166,20 +166,20 @@ fn no_value_of_a_variable_is_anywhere_and_what_is_missing_is_said() {
     ] {
         assert!(files["errors.txt"].contains(missing) && err.contains(missing), "{missing}: {err}");
     }
-    let bounded = asked.all().iter().all(|request| request.tail_lines.is_some() && !request.follow);
-    assert!(bounded && asked.all().iter().filter(|request| request.task == "lost-1").count() == 0);
+    let bounded = requests.all().iter().all(|request| request.tail_lines.is_some() && !request.follow);
+    assert!(bounded && requests.all().iter().filter(|request| request.task == "lost-1").count() == 0);
 }
 
 #[test]
-fn logs_can_be_left_out_and_a_file_that_is_there_stays() {
-    let asked = Seen::default();
-    let schedulers = Schedulers::new().with(telltale(asked.clone()));
+fn skips_logs_on_request_and_never_overwrites() {
+    let requests = Recorder::default();
+    let schedulers = Schedulers::new().with(leaky_script(requests.clone()));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("case.tar.gz");
     let line = format!("debug bundle --no-logs -o {}", file.display());
     let (code, _, err) = schedulers.run(&line);
     assert_eq!(code, 0, "{err}");
-    assert!(unpack(&file).keys().all(|name| !name.starts_with("logs/")) && asked.all().is_empty());
+    assert!(unpack(&file).keys().all(|name| !name.starts_with("logs/")) && requests.all().is_empty());
     assert!(!err.contains("users' data"), "{err}");
     let before = std::fs::read(&file).unwrap();
     let (code, out, err) = schedulers.run(&line);
@@ -188,9 +188,9 @@ fn logs_can_be_left_out_and_a_file_that_is_there_stays() {
 }
 
 #[test]
-fn where_workloads_cannot_be_had_neither_are_logs() {
-    let asked = Seen::default();
-    let script = Script { workloads: Box::new(|_| Err(no_leader())), ..telltale(asked.clone()) };
+fn skips_logs_if_workloads_are_unavailable() {
+    let requests = Recorder::default();
+    let script = Script { workloads: Box::new(|_| Err(no_leader())), ..leaky_script(requests.clone()) };
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("case.tar.gz");
     let line = format!("debug bundle --timeout 1s -o {}", file.display());
@@ -201,15 +201,16 @@ fn where_workloads_cannot_be_had_neither_are_logs() {
         errors.contains("workloads.json: no leader is known") && errors.contains("logs/: left out"),
         "{errors}"
     );
-    assert!(asked.all().is_empty());
+    assert!(requests.all().is_empty());
 }
 
 #[test]
-fn where_nothing_can_be_had_there_is_no_file() {
+fn writes_no_file_if_cluster_is_unreachable() {
     let dir = tempfile::tempdir().unwrap();
-    for (schedulers, why) in
-        [(Schedulers::new().with_dead_one(), "unable to connect to any scheduler"), (Schedulers::new(), "no cluster found")]
-    {
+    for (schedulers, why) in [
+        (Schedulers::new().with_dead_socket(), "unable to connect to any scheduler"),
+        (Schedulers::new(), "no cluster found"),
+    ] {
         let output = schedulers.clusterctl("debug bundle").current_dir(dir.path()).output().unwrap();
         let err = String::from_utf8(output.stderr).unwrap();
         assert!(
@@ -223,7 +224,7 @@ fn where_nothing_can_be_had_there_is_no_file() {
 #[test]
 fn ctrl_c_leaves_nothing_behind() {
     use rustix::process::{Pid, Signal, kill_process};
-    let schedulers = Schedulers::new().with_mute_one();
+    let schedulers = Schedulers::new().with_unresponsive_socket();
     for (sent, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let dir = tempfile::tempdir().unwrap();
         let mut command = schedulers.clusterctl("debug bundle");

@@ -21,27 +21,27 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
 /// A scripted handler for a unary RPC.
-type Answer<Q, A> = Box<dyn Fn(Q) -> Result<A, Status> + Send + Sync>;
+type Handler<Q, A> = Box<dyn Fn(Q) -> Result<A, Status> + Send + Sync>;
 /// A scripted handler for a streaming RPC. The stream breaks if its last item is an error.
-type Answers<Q, A> = Box<dyn Fn(Q) -> Vec<Result<A, Status>> + Send + Sync>;
+type StreamHandler<Q, A> = Box<dyn Fn(Q) -> Vec<Result<A, Status>> + Send + Sync>;
 
 /// The RPC handlers of a fake scheduler. RPCs without a handler return `Unimplemented`.
 pub(crate) struct Script {
-    pub(crate) apply: Answer<wire::ApplyWorkloadRequest, wire::ApplyWorkloadResponse>,
-    pub(crate) delete: Answer<wire::DeleteWorkloadRequest, wire::Workload>,
-    pub(crate) drain: Answer<wire::NodeRequest, wire::DrainResponse>,
-    pub(crate) create_migration: Answer<wire::CreateMigrationRequest, wire::Migration>,
-    pub(crate) create_group: Answer<wire::CreateMigrationGroupRequest, wire::ListMigrationsResponse>,
-    pub(crate) preflight: Answer<wire::CreateMigrationRequest, wire::PreflightMigrationResponse>,
-    pub(crate) rebalance: Answer<wire::RebalanceRequest, wire::RebalanceResponse>,
-    pub(crate) watch: Answers<wire::WatchRequest, wire::WatchResponse>,
-    pub(crate) events: Answer<wire::ListRequest, wire::ListEventsResponse>,
-    pub(crate) logs: Answers<wire::LogsRequest, wire::LogsResponse>,
-    pub(crate) task: Answer<wire::GetRequest, wire::Task>,
-    pub(crate) status: Answer<wire::StatusRequest, wire::StatusResponse>,
-    pub(crate) workloads: Answer<wire::ListRequest, wire::ListWorkloadsResponse>,
-    pub(crate) tasks: Answer<wire::ListRequest, wire::ListTasksResponse>,
-    pub(crate) migrations: Answer<wire::ListRequest, wire::ListMigrationsResponse>,
+    pub(crate) apply: Handler<wire::ApplyWorkloadRequest, wire::ApplyWorkloadResponse>,
+    pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
+    pub(crate) drain: Handler<wire::NodeRequest, wire::DrainResponse>,
+    pub(crate) create_migration: Handler<wire::CreateMigrationRequest, wire::Migration>,
+    pub(crate) create_group: Handler<wire::CreateMigrationGroupRequest, wire::ListMigrationsResponse>,
+    pub(crate) preflight: Handler<wire::CreateMigrationRequest, wire::PreflightMigrationResponse>,
+    pub(crate) rebalance: Handler<wire::RebalanceRequest, wire::RebalanceResponse>,
+    pub(crate) watch: StreamHandler<wire::WatchRequest, wire::WatchResponse>,
+    pub(crate) events: Handler<wire::ListRequest, wire::ListEventsResponse>,
+    pub(crate) logs: StreamHandler<wire::LogsRequest, wire::LogsResponse>,
+    pub(crate) task: Handler<wire::GetRequest, wire::Task>,
+    pub(crate) status: Handler<wire::StatusRequest, wire::StatusResponse>,
+    pub(crate) workloads: Handler<wire::ListRequest, wire::ListWorkloadsResponse>,
+    pub(crate) tasks: Handler<wire::ListRequest, wire::ListTasksResponse>,
+    pub(crate) migrations: Handler<wire::ListRequest, wire::ListMigrationsResponse>,
 }
 
 impl Default for Script {
@@ -107,13 +107,13 @@ impl Schedulers {
     }
 
     /// Adds a stale socket that refuses connections.
-    pub(crate) fn with_dead_one(mut self) -> Schedulers {
+    pub(crate) fn with_dead_socket(mut self) -> Schedulers {
         drop(std::os::unix::net::UnixListener::bind(self.next_socket()).unwrap());
         self
     }
 
     /// Adds a socket that accepts connections but never responds.
-    pub(crate) fn with_mute_one(mut self) -> Schedulers {
+    pub(crate) fn with_unresponsive_socket(mut self) -> Schedulers {
         let listener = std::os::unix::net::UnixListener::bind(self.next_socket()).unwrap();
         self.mute.push(listener);
         self
@@ -150,9 +150,9 @@ impl Schedulers {
 
 /// A shared list in which a script records values for the test to inspect.
 #[derive(Clone, Default)]
-pub(crate) struct Seen<T>(Arc<Mutex<Vec<T>>>);
+pub(crate) struct Recorder<T>(Arc<Mutex<Vec<T>>>);
 
-impl<T: Clone> Seen<T> {
+impl<T: Clone> Recorder<T> {
     pub(crate) fn add(&self, value: T) {
         self.0.lock().unwrap().push(value);
     }
@@ -221,9 +221,9 @@ impl Workloads for Fake {
         unimplemented()
     }
 
-    async fn hold_update(
+    async fn pause_update(
         &self,
-        _: Request<wire::HoldUpdateRequest>,
+        _: Request<wire::PauseUpdateRequest>,
     ) -> Result<Response<wire::Workload>, Status> {
         unimplemented()
     }
@@ -272,14 +272,14 @@ impl Tasks for Fake {
         request: Request<Streaming<wire::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         use wire::forward_request::Message;
-        let answers = request.into_inner().map(|message| {
+        let responses = request.into_inner().map(|message| {
             let data = match message?.message {
                 Some(Message::Data(data)) => data,
                 Some(Message::Start(_)) | None => Default::default(),
             };
             Ok(wire::ForwardResponse { data })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     /// A fake shell that prints its TTY settings, echoes its input, and exits on `exit N`.

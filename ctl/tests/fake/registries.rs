@@ -5,35 +5,35 @@ use dray_proto::v1 as wire;
 use dray_proto::v1::registries_server::Registries;
 use tonic::{Request, Response, Status};
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Registries for Fake {
-    type PullStream = Stream<wire::ImageNews>;
-    type PushStream = Stream<wire::ImageNews>;
+    type PullStream = Stream<wire::ImageEvent>;
+    type PushStream = Stream<wire::ImageEvent>;
 
-    async fn pull(&self, request: Request<wire::PullRequest>) -> Answer<Self::PullStream> {
+    async fn pull(&self, request: Request<wire::PullRequest>) -> RpcResult<Self::PullStream> {
         let image = wire::Image { reference: request.into_inner().reference, ..Default::default() };
-        streamed(vec![Ok(wire::ImageNews { news: Some(wire::image_news::News::Done(image)) })])
+        streamed(vec![Ok(wire::ImageEvent { event: Some(wire::image_event::Event::Done(image)) })])
     }
 
-    async fn push(&self, _: Request<wire::CopyImageRequest>) -> Answer<Self::PushStream> {
+    async fn push(&self, _: Request<wire::CopyImageRequest>) -> RpcResult<Self::PushStream> {
         unimplemented()
     }
 
-    async fn login(&self, _: Request<wire::LoginRequest>) -> Answer<wire::LoginResponse> {
+    async fn login(&self, _: Request<wire::LoginRequest>) -> RpcResult<wire::LoginResponse> {
         unimplemented()
     }
 
-    async fn logout(&self, _: Request<wire::LogoutRequest>) -> Answer<wire::LogoutResponse> {
+    async fn logout(&self, _: Request<wire::LogoutRequest>) -> RpcResult<wire::LogoutResponse> {
         unimplemented()
     }
 
-    async fn list(&self, _: Request<wire::ListRegistriesRequest>) -> Answer<wire::ListRegistriesResponse> {
+    async fn list(&self, _: Request<wire::ListRegistriesRequest>) -> RpcResult<wire::ListRegistriesResponse> {
         unimplemented()
     }
 
-    async fn search(&self, _: Request<wire::SearchRequest>) -> Answer<wire::SearchResponse> {
+    async fn search(&self, _: Request<wire::SearchRequest>) -> RpcResult<wire::SearchResponse> {
         unimplemented()
     }
 }

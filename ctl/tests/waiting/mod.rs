@@ -8,7 +8,7 @@ use dray_proto::v1::{self as wire, TaskPhase};
 const TASKS: u32 = 2000;
 
 #[test]
-fn changes_of_many_tasks_are_judged_in_batches() {
+fn wait_batches_updates_of_many_tasks() {
     let task = |slot, phase: TaskPhase| {
         let (id, workload) = (format!("big-{slot}"), "big".into());
         Task(wire::Task { id, workload, slot, phase: phase.into(), ..Default::default() })

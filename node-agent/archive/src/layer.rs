@@ -6,7 +6,7 @@
 
 use crate::overlay::{Difference, differences, is_whiteout};
 use crate::pack::Packer;
-use crate::walk::Found;
+use crate::walk::FileEntry;
 use rustix::fs::{fgetxattr, flistxattr};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -25,19 +25,19 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// The writable layer of a container.
 #[derive(Debug)]
-pub struct Written {
+pub struct WritableLayer {
     /// The overlay's upper directory.
     pub upper: OwnedFd,
     /// The unpacked layers of the image, lowest first.
     pub layers: Vec<PathBuf>,
     /// Absolute paths that Dray created for the container, such as mount points and `/etc/hosts`. They are
     /// excluded from exports.
-    pub provided: Vec<PathBuf>,
+    pub injected_paths: Vec<PathBuf>,
 }
 
 /// How a path differs from the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum ChangeKind {
     /// The path does not exist in the image.
     Added,
     /// The container modified the file, or something in the directory.
@@ -46,22 +46,22 @@ pub enum Change {
     Deleted,
 }
 
-impl Written {
+impl WritableLayer {
     /// Lists all changes relative to the image, keyed by absolute path.
-    pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, Change>> {
+    pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, ChangeKind>> {
         let mut changes = BTreeMap::new();
-        self.visit(|Difference { path, found, image, replaces }| {
+        self.visit(|Difference { path, entry, image, replaces }| {
             let path = Path::new("/").join(path);
             if let Some(image) = image.filter(|_| replaces) {
                 // Entries that are still visible in the container are visited next, which overwrites this
                 // status.
-                changes.extend(image.names()?.iter().map(|name| (path.join(name), Change::Deleted)));
+                changes.extend(image.names()?.iter().map(|name| (path.join(name), ChangeKind::Deleted)));
             }
-            let change = if image.is_some() { Change::Changed } else { Change::Added };
-            changes.insert(path, if is_whiteout(found) { Change::Deleted } else { change });
+            let change = if image.is_some() { ChangeKind::Changed } else { ChangeKind::Added };
+            changes.insert(path, if is_whiteout(entry) { ChangeKind::Deleted } else { change });
             Ok(())
         })?;
-        self.forget_provided_parents(&mut changes);
+        self.drop_injected_parents(&mut changes);
         Ok(changes)
     }
 
@@ -76,20 +76,20 @@ impl Written {
     }
 
     fn visit(&self, mut visit: impl FnMut(Difference<'_>) -> io::Result<()>) -> io::Result<()> {
-        let top = Found::open(self.upper.as_fd(), Path::new("."))?;
+        let top = FileEntry::open(self.upper.as_fd(), Path::new("."))?;
         differences(&top, &self.layers, &mut |difference| {
             let absolute = Path::new("/").join(difference.path);
-            let is_provided = self.provided.iter().any(|provided| absolute.starts_with(provided));
+            let is_provided = self.injected_paths.iter().any(|provided| absolute.starts_with(provided));
             if is_provided { Ok(()) } else { visit(difference) }
         })
     }
 
     /// Drops directories that changed only because Dray injected a path below them.
-    fn forget_provided_parents(&self, changes: &mut BTreeMap<PathBuf, Change>) {
-        for parent in self.provided.iter().flat_map(|provided| provided.ancestors()) {
+    fn drop_injected_parents(&self, changes: &mut BTreeMap<PathBuf, ChangeKind>) {
+        for parent in self.injected_paths.iter().flat_map(|provided| provided.ancestors()) {
             let next = changes.range(parent.to_owned()..).nth(1);
             let has_changes = next.is_some_and(|(next, _)| next.starts_with(parent));
-            if !has_changes && changes.get(parent) != Some(&Change::Deleted) {
+            if !has_changes && changes.get(parent) != Some(&ChangeKind::Deleted) {
                 changes.remove(parent);
             }
         }
@@ -97,22 +97,24 @@ impl Written {
 }
 
 fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> io::Result<()> {
-    let Difference { path, found, image, replaces } = difference;
+    let Difference { path, entry, image, replaces } = difference;
     let name = path.file_name().unwrap_or_default();
     if name.as_encoded_bytes().starts_with(WHITEOUT_PREFIX.as_bytes()) {
-        return Err(io::Error::other("file names starting with .wh. are reserved in image layers; rename the file"));
+        return Err(io::Error::other(
+            "file names starting with .wh. are reserved in image layers; rename the file",
+        ));
     }
-    if is_whiteout(found) {
+    if is_whiteout(entry) {
         let marker: OsString = [OsStr::new(WHITEOUT_PREFIX), name].into_iter().collect();
-        return packer.add_empty(&path.with_file_name(marker), &found.stat, EntryType::Regular);
+        return packer.add_empty(&path.with_file_name(marker), &entry.stat, EntryType::Regular);
     }
-    let records = found.file().map(attribute_records).transpose()?.unwrap_or_default();
+    let records = entry.file().map(attribute_records).transpose()?.unwrap_or_default();
     packer
         .archive
         .append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
-    packer.add(path, found)?;
+    packer.add(path, entry)?;
     if replaces && image.is_some() {
-        packer.add_empty(&path.join(OPAQUE_FILE), &found.stat, EntryType::Regular)?;
+        packer.add_empty(&path.join(OPAQUE_FILE), &entry.stat, EntryType::Regular)?;
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ mod tests;
 mod unpack;
 mod walk;
 
-pub use layer::{Change, Written};
+pub use layer::{ChangeKind, WritableLayer};
 pub use pack::{pack, top_name};
 pub use unpack::{Destination, unpack};
 
@@ -23,7 +23,7 @@ use std::io;
 use std::path::Path;
 
 /// Returns a `map_err` adapter that prefixes the error message with `path`.
-fn at<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {
+fn with_path<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {
     move |cause| {
         let cause = cause.into();
         io::Error::new(cause.kind(), format!("{}: {cause}", path.display()))

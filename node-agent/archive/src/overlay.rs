@@ -4,8 +4,8 @@
 //! *opaque*. A renamed image directory has a *redirect* to its old path, and its files stay in the lower
 //! layers.
 
-use crate::at;
-use crate::walk::{Content, Found, below, check_depth, names};
+use crate::walk::{FileContent, FileEntry, check_depth, names, walk_tree};
+use crate::with_path;
 use rustix::fs::{CWD, FileType, fgetxattr};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -19,19 +19,19 @@ use std::path::{Component, Path, PathBuf};
 pub(crate) struct Difference<'a> {
     pub(crate) path: &'a Path,
     /// The file visible in the container, or a whiteout.
-    pub(crate) found: &'a Found,
+    pub(crate) entry: &'a FileEntry,
     /// The image's entry at this path, if any.
-    pub(crate) image: Option<&'a Lower>,
+    pub(crate) image: Option<&'a LowerEntry>,
     /// Whether this is a directory that hides the image's directory at the same path. All of its entries
     /// follow as differences.
     pub(crate) replaces: bool,
 }
 
-type Visit<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
+type DifferenceVisitor<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
 
 /// The image's entry at one path. Image layers are immutable, so path-based access is safe.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Lower {
+pub(crate) struct LowerEntry {
     /// The file or directory in the highest layer that has it.
     top: PathBuf,
     /// The directories of the layers that are merged at the path, highest first. Empty for a file.
@@ -39,34 +39,38 @@ pub(crate) struct Lower {
 }
 
 /// A directory of the upper layer.
-struct Merged {
+struct MergedDir {
     /// The image's entry at this directory's path.
-    image: Lower,
+    image: LowerEntry,
     /// The image contents visible in this directory, after applying opaque markers and redirects.
-    shown: Lower,
+    shown: LowerEntry,
     /// See [`Difference::replaces`].
     replaces: bool,
 }
 
 /// Visits all differences between an overlay and its lower layers, which are listed lowest first.
-pub(crate) fn differences(upper: &Found, layers: &[PathBuf], visit: &mut Visit<'_>) -> io::Result<()> {
-    let root = Lower { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
+pub(crate) fn differences(
+    upper: &FileEntry,
+    layers: &[PathBuf],
+    visit: &mut DifferenceVisitor<'_>,
+) -> io::Result<()> {
+    let root = LowerEntry { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
     // Stack of directories from the root to the current one.
-    let mut above = vec![Merged { image: root.clone(), shown: root.clone(), replaces: false }];
-    below(upper, Path::new(""), &mut |path, found| {
+    let mut above = vec![MergedDir { image: root.clone(), shown: root.clone(), replaces: false }];
+    walk_tree(upper, Path::new(""), &mut |path, entry| {
         above.truncate(path.components().count());
         let (Some(parent), Some(name)) = (above.last(), path.file_name()) else { return Ok(()) };
         let image = parent.image.find(name);
-        let difference = Difference { path, found, image: image.as_ref(), replaces: false };
-        let Content::Directory(directory) = &found.content else {
-            return if parent.replaces && is_whiteout(found) { Ok(()) } else { visit(difference) };
+        let difference = Difference { path, entry, image: image.as_ref(), replaces: false };
+        let FileContent::Directory(directory) = &entry.content else {
+            return if parent.replaces && is_whiteout(entry) { Ok(()) } else { visit(difference) };
         };
         let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
-        let merged = Merged { replaces: parent.replaces || shown != image, image, shown };
+        let merged = MergedDir { replaces: parent.replaces || shown != image, image, shown };
         visit(Difference { replaces: merged.replaces, ..difference })?;
         if merged.replaces {
-            visit_moved(path, &merged, &names(directory)?, visit)?;
+            visit_renamed(path, &merged, &names(directory)?, visit)?;
         }
         above.push(merged);
         Ok(())
@@ -75,7 +79,7 @@ pub(crate) fn differences(upper: &Found, layers: &[PathBuf], visit: &mut Visit<'
 
 /// Resolves which image contents are visible in an upper-layer directory, honoring opaque markers and
 /// redirects.
-fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Option<Lower> {
+fn shown_in(directory: &File, name: &OsStr, parent: &LowerEntry, root: &LowerEntry) -> Option<LowerEntry> {
     if is_opaque(directory) {
         return None;
     }
@@ -88,33 +92,33 @@ fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Opt
 }
 
 /// Visits the image files inside a renamed directory, except those in the sorted list `covered`.
-fn visit_moved(
+fn visit_renamed(
     parent: &Path,
-    merged: &Merged,
+    merged: &MergedDir,
     covered: &[OsString],
-    visit: &mut Visit<'_>,
+    visit: &mut DifferenceVisitor<'_>,
 ) -> io::Result<()> {
     check_depth(parent)?;
     for name in merged.shown.names()?.iter().filter(|name| covered.binary_search(name).is_err()) {
         let Some(shown) = merged.shown.find(name) else { continue };
         let (path, image) = (parent.join(name), merged.image.find(name));
-        let found = Found::open(CWD, &shown.top).map_err(at(&path))?;
+        let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
         let replaces = !shown.directories.is_empty();
-        visit(Difference { path: &path, found: &found, image: image.as_ref(), replaces })?;
-        visit_moved(&path, &Merged { image: image.unwrap_or_default(), shown, replaces }, &[], visit)?;
+        visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
+        visit_renamed(&path, &MergedDir { image: image.unwrap_or_default(), shown, replaces }, &[], visit)?;
     }
     Ok(())
 }
 
-impl Lower {
+impl LowerEntry {
     /// Looks up `name` in this image directory, honoring whiteouts and opaque directories.
-    fn find(&self, name: &OsStr) -> Option<Lower> {
+    fn find(&self, name: &OsStr) -> Option<LowerEntry> {
         let mut directories = Vec::new();
         for path in self.directories.iter().map(|directory| directory.join(name)) {
             let Ok(found) = fs::symlink_metadata(&path) else { continue };
             if !found.is_dir() && directories.is_empty() {
                 let is_whiteout = found.file_type().is_char_device() && found.rdev() == 0;
-                return (!is_whiteout).then_some(Lower { top: path, directories });
+                return (!is_whiteout).then_some(LowerEntry { top: path, directories });
             }
             let is_last = !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
             directories.extend(found.is_dir().then_some(path));
@@ -122,7 +126,7 @@ impl Lower {
                 break;
             }
         }
-        Some(Lower { top: directories.first()?.clone(), directories })
+        Some(LowerEntry { top: directories.first()?.clone(), directories })
     }
 
     /// Lists the entries of this image directory, merged across layers.
@@ -136,8 +140,8 @@ impl Lower {
     }
 }
 
-pub(crate) fn is_whiteout(found: &Found) -> bool {
-    matches!(found.content, Content::Special(FileType::CharacterDevice)) && found.stat.st_rdev == 0
+pub(crate) fn is_whiteout(found: &FileEntry) -> bool {
+    matches!(found.content, FileContent::Special(FileType::CharacterDevice)) && found.stat.st_rdev == 0
 }
 
 fn is_opaque(directory: &File) -> bool {

@@ -1,7 +1,7 @@
 //! Packs files into a tar archive.
 
-use crate::at;
-use crate::walk::{Content, Found, below};
+use crate::walk::{FileContent, FileEntry, walk_tree};
+use crate::with_path;
 use rustix::fs::{CWD, FileType, Stat, major, minor};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,18 +23,19 @@ pub fn top_name(source: &str) -> &str {
 /// `follow_link` is set, packs the link's target instead.
 pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
     let (name, source) = (Path::new(top_name(source)), Path::new(source));
-    let path = if follow_link { source.canonicalize().map_err(at(source))? } else { source.to_owned() };
-    let top = Found::open(CWD, &path).map_err(at(source))?;
-    if top.is_of_kernel() || matches!(top.content, Content::Special(_)) {
+    let path =
+        if follow_link { source.canonicalize().map_err(with_path(source))? } else { source.to_owned() };
+    let top = FileEntry::open(CWD, &path).map_err(with_path(source))?;
+    if top.is_procfs_or_sysfs() || matches!(top.content, FileContent::Special(_)) {
         let refusal =
             "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` to read them";
-        return Err(at(source)(io::Error::other(refusal)));
+        return Err(with_path(source)(io::Error::other(refusal)));
     }
     let mut packer = Packer::new(archive);
     if !name.as_os_str().is_empty() {
-        packer.add(name, &top).map_err(at(source))?;
+        packer.add(name, &top).map_err(with_path(source))?;
     }
-    below(&top, name, &mut |path, found| packer.add(path, found))?;
+    walk_tree(&top, name, &mut |path, found| packer.add(path, found))?;
     packer.finish()
 }
 
@@ -51,17 +52,17 @@ impl<W: Write> Packer<W> {
     }
 
     /// Adds one file. Sockets are skipped because tar cannot represent them.
-    pub(crate) fn add(&mut self, path: &Path, Found { stat, content }: &Found) -> io::Result<()> {
+    pub(crate) fn add(&mut self, path: &Path, FileEntry { stat, content }: &FileEntry) -> io::Result<()> {
         match content {
-            Content::Regular(file) => self.add_regular(path, stat, file),
-            Content::Link(target) => {
+            FileContent::Regular(file) => self.add_regular(path, stat, file),
+            FileContent::Link(target) => {
                 self.archive.append_link(&mut header(stat, EntryType::Symlink), path, target)
             }
-            Content::Directory(_) => self.add_empty(path, stat, EntryType::Directory),
-            Content::Special(FileType::Fifo) => self.add_empty(path, stat, EntryType::Fifo),
-            Content::Special(FileType::CharacterDevice) => self.add_empty(path, stat, EntryType::Char),
-            Content::Special(FileType::BlockDevice) => self.add_empty(path, stat, EntryType::Block),
-            Content::Special(_socket) => Ok(()),
+            FileContent::Directory(_) => self.add_empty(path, stat, EntryType::Directory),
+            FileContent::Special(FileType::Fifo) => self.add_empty(path, stat, EntryType::Fifo),
+            FileContent::Special(FileType::CharacterDevice) => self.add_empty(path, stat, EntryType::Char),
+            FileContent::Special(FileType::BlockDevice) => self.add_empty(path, stat, EntryType::Block),
+            FileContent::Special(_socket) => Ok(()),
         }
     }
 

@@ -25,7 +25,7 @@ fn forged(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
 }
 
 #[test]
-fn a_copy_lands_where_cp_would_put_it() {
+fn destination_follows_cp_semantics() {
     for (source, destination, expected) in [
         ("from/file", "there", Some("there/file")),
         ("from/file", "new", Some("new")),
@@ -58,7 +58,7 @@ fn a_copy_lands_where_cp_would_put_it() {
 }
 
 #[test]
-fn a_hostile_archive_changes_nothing_beside_what_was_asked_for() {
+fn malicious_archive_cannot_escape_destination() {
     let table: [(&[_], bool); 9] = [
         (&[(Regular, "victim", "")], false),
         (&[(Regular, "logs/../victim", "")], false),
@@ -74,21 +74,21 @@ fn a_hostile_archive_changes_nothing_beside_what_was_asked_for() {
         let dir = tempfile::tempdir().unwrap();
         let victim = dir.path().join("victim");
         fs::write(&victim, "mine").unwrap();
-        let look = || {
+        let snapshot = || {
             (
                 fs::read(&victim).unwrap(),
                 victim.metadata().unwrap().nlink(),
                 dir.path().metadata().unwrap().mode(),
             )
         };
-        let before = look();
+        let before = snapshot();
         let unpacked = unpack(&forged(entries)[..], to(dir.path(), "logs"));
-        assert_eq!((unpacked.is_ok(), look()), (accepted, before), "{entries:?}");
+        assert_eq!((unpacked.is_ok(), snapshot()), (accepted, before), "{entries:?}");
     }
 }
 
 #[test]
-fn devices_and_set_id_bits_are_left_out() {
+fn drops_devices_and_setid_bits() {
     let dir = tempfile::tempdir().unwrap();
     let archive = forged(&[(Regular, "program", ""), (Char, "disk", "")]);
     assert_eq!(unpack(&archive[..], to(dir.path(), "")).unwrap(), [Path::new("disk")]);
@@ -96,7 +96,7 @@ fn devices_and_set_id_bits_are_left_out() {
 }
 
 #[test]
-fn a_copy_that_breaks_off_leaves_the_old_file() {
+fn interrupted_copy_keeps_old_file() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("file"), "old").unwrap();
     unpack(&forged(&[(Regular, "file", "")])[..514], to(dir.path(), "file")).unwrap_err();

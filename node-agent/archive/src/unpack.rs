@@ -7,8 +7,8 @@
 //! - Existing files are never opened. A new file is renamed over the old one once it is complete.
 //! - Existing directories keep their owner and mode.
 
-use crate::at;
 use crate::walk::open_without_magic;
+use crate::with_path;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fchown, linkat, mkdirat, openat, renameat,
     statat, symlinkat, unlinkat,
@@ -41,12 +41,12 @@ pub struct Destination<'a> {
 /// Fails if the archive is corrupt or escapes the destination, or if a file cannot be created. Files already
 /// extracted are kept.
 pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf>> {
-    let mut tree = Tree::open(to).map_err(at(to.path))?;
+    let mut tree = Unpacker::open(to).map_err(with_path(to.path))?;
     let mut archive = Archive::new(archive);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
-        tree.add(&path, &mut entry).map_err(at(&path))?;
+        tree.add(&path, &mut entry).map_err(with_path(&path))?;
     }
     // Drain the stream: the sender may report an error after the last entry.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
@@ -54,7 +54,7 @@ pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf
 }
 
 /// State of an extraction in progress.
-struct Tree<'a> {
+struct Unpacker<'a> {
     to: Destination<'a>,
     /// The directory to extract into.
     root: File,
@@ -67,11 +67,11 @@ struct Tree<'a> {
     temporary: String,
     /// New directories. Their modes are applied last, because a mode may forbid writing.
     directories: Vec<(PathBuf, Header)>,
-    left_out: Vec<PathBuf>,
+    skipped: Vec<PathBuf>,
 }
 
-impl<'a> Tree<'a> {
-    fn open(to: Destination<'a>) -> io::Result<Tree<'a>> {
+impl<'a> Unpacker<'a> {
+    fn open(to: Destination<'a>) -> io::Result<Unpacker<'a>> {
         // An earlier copy from the container may have planted this symlink.
         if to.path.is_symlink() {
             return Err(io::Error::other("destination is a symbolic link; specify its target instead"));
@@ -86,37 +86,36 @@ impl<'a> Tree<'a> {
             (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
             _ => (to.path, OsStr::new(to.name)),
         };
-        Ok(Tree {
+        Ok(Unpacker {
             to,
             root: open(root)?.into(),
             top: top.into(),
             wants_directory: root != to.path && to.path.as_os_str().as_encoded_bytes().ends_with(b"/"),
             temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),
             directories: Vec::new(),
-            left_out: Vec::new(),
+            skipped: Vec::new(),
         })
     }
 
     fn add(&mut self, named: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let path = self.placed(named)?;
+        let path = self.destination_path(named)?;
         match entry.header().entry_type() {
             EntryType::Directory => self.add_directory(path, entry.header())?,
             EntryType::Regular | EntryType::GNUSparse | EntryType::Symlink | EntryType::Link => {
                 self.replace(&path, entry)?;
             }
             EntryType::XGlobalHeader => {}
-            _special => self.left_out.push(named.to_owned()),
+            _special => self.skipped.push(named.to_owned()),
         }
         Ok(())
     }
 
     /// Validates an archive path and maps it to a path relative to `root`.
-    fn placed(&self, named: &Path) -> io::Result<PathBuf> {
+    fn destination_path(&self, named: &Path) -> io::Result<PathBuf> {
         let plain: PathBuf = named.components().filter(|part| *part != Component::CurDir).collect();
         let is_plain = plain.components().all(|part| matches!(part, Component::Normal(_)));
         let rest = plain.strip_prefix(self.to.name).ok().filter(|_| is_plain);
-        let rest =
-            rest.ok_or_else(|| io::Error::other("archive entry is outside the path being copied"))?;
+        let rest = rest.ok_or_else(|| io::Error::other("archive entry is outside the path being copied"))?;
         Ok(self.top.iter().chain(rest).collect())
     }
 
@@ -154,14 +153,15 @@ impl<'a> Tree<'a> {
         if old.is_ok_and(|old| !matches!(old, FileType::RegularFile | FileType::Symlink)) {
             return Err(io::Error::other("cannot overwrite a directory or special file with a file"));
         }
-        let made =
-            self.make(&parent, entry).and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
+        let made = self
+            .create_temporary(&parent, entry)
+            .and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
         // The temporary name is usually gone after the rename.
         let _ = unlinkat(&parent, &self.temporary, AtFlags::empty());
         made
     }
 
-    fn make(&self, parent: &File, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+    fn create_temporary(&self, parent: &File, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
         let target = entry.link_name()?.unwrap_or_default().into_owned();
         match entry.header().entry_type() {
             EntryType::Symlink => {
@@ -170,7 +170,7 @@ impl<'a> Tree<'a> {
                 Ok(chownat(parent, &self.temporary, user, group, AtFlags::SYMLINK_NOFOLLOW)?)
             }
             EntryType::Link => {
-                let (directory, name) = self.parent(&self.placed(&target)?)?;
+                let (directory, name) = self.parent(&self.destination_path(&target)?)?;
                 Ok(linkat(directory, name, parent, &self.temporary, AtFlags::empty())?)
             }
             _regular => {
@@ -195,7 +195,8 @@ impl<'a> Tree<'a> {
     /// Applies owner, mode and mtime. The owner goes first, because chown clears set-user-ID bits.
     fn set_metadata(&self, file: &File, header: &Header) -> io::Result<()> {
         let (user, group) = self.owner(header)?;
-        fchown(file, user, group).map_err(|errno| io::Error::other(format!("failed to set owner: {errno}")))?;
+        fchown(file, user, group)
+            .map_err(|errno| io::Error::other(format!("failed to set owner: {errno}")))?;
         let allowed = if self.to.set_id { 0o7777 } else { 0o1777 };
         fchmod(file, Mode::from_raw_mode(header.mode()? & allowed))?;
         let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(header.mtime()?));
@@ -205,9 +206,9 @@ impl<'a> Tree<'a> {
     fn finish(self) -> io::Result<Vec<PathBuf>> {
         for (path, header) in self.directories.iter().rev() {
             let directory = self.parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
-            directory.and_then(|directory| self.set_metadata(&directory, header)).map_err(at(path))?;
+            directory.and_then(|directory| self.set_metadata(&directory, header)).map_err(with_path(path))?;
         }
-        Ok(self.left_out)
+        Ok(self.skipped)
     }
 }
 

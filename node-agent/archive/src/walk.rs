@@ -1,6 +1,6 @@
 //! Walks a directory tree safely while an untrusted process may be modifying it.
 
-use crate::at;
+use crate::with_path;
 use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, fstatfs, openat2, readlinkat, statat,
 };
@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 const DEPTH_MAX: usize = 256;
 
 /// A file of any type, with its metadata and contents.
-pub(crate) struct Found {
+pub(crate) struct FileEntry {
     pub(crate) stat: Stat,
-    pub(crate) content: Content,
+    pub(crate) content: FileContent,
 }
 
 /// The contents of a file, by file type.
-pub(crate) enum Content {
+pub(crate) enum FileContent {
     Directory(File),
     Regular(File),
     Link(PathBuf),
@@ -30,45 +30,45 @@ pub(crate) enum Content {
     Special(FileType),
 }
 
-impl Found {
+impl FileEntry {
     /// Opens `name` in the directory `parent`, without following a symlink.
-    pub(crate) fn open(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
+    pub(crate) fn open(parent: BorrowedFd<'_>, name: &Path) -> Result<FileEntry, Errno> {
         let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let content = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory | FileType::RegularFile => return Found::open_content(parent, name),
+            FileType::Directory | FileType::RegularFile => return FileEntry::open_content(parent, name),
             FileType::Symlink => {
-                Content::Link(OsString::from_vec(readlinkat(parent, name, [])?.into_bytes()).into())
+                FileContent::Link(OsString::from_vec(readlinkat(parent, name, [])?.into_bytes()).into())
             }
-            other => Content::Special(other),
+            other => FileContent::Special(other),
         };
-        Ok(Found { stat, content })
+        Ok(FileEntry { stat, content })
     }
 
     /// Opens a file or directory and stats the descriptor, because `name` may have been replaced since the
     /// first stat.
-    fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
+    fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<FileEntry, Errno> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = File::from(open_without_magic(parent, name, flags)?);
         let stat = fstat(&file)?;
         let content = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory => Content::Directory(file),
-            FileType::RegularFile => Content::Regular(file),
-            other => Content::Special(other),
+            FileType::Directory => FileContent::Directory(file),
+            FileType::RegularFile => FileContent::Regular(file),
+            other => FileContent::Special(other),
         };
-        Ok(Found { stat, content })
+        Ok(FileEntry { stat, content })
     }
 
     /// The open file or directory.
     pub(crate) fn file(&self) -> Option<&File> {
         match &self.content {
-            Content::Directory(file) | Content::Regular(file) => Some(file),
-            Content::Link(_) | Content::Special(_) => None,
+            FileContent::Directory(file) | FileContent::Regular(file) => Some(file),
+            FileContent::Link(_) | FileContent::Special(_) => None,
         }
     }
 
     /// Whether the file is on procfs or sysfs. Such files don't report their true size, which tar needs in
     /// advance.
-    pub(crate) fn is_of_kernel(&self) -> bool {
+    pub(crate) fn is_procfs_or_sysfs(&self) -> bool {
         let system = self.file().and_then(|file| fstatfs(file).ok());
         system.is_some_and(|system| matches!(system.f_type, 0x9fa0 | 0x6265_6572))
     }
@@ -87,31 +87,31 @@ pub(crate) fn open_without_magic(
 /// Rejects a path nested so deeply that the walk could overflow the stack.
 pub(crate) fn check_depth(path: &Path) -> io::Result<()> {
     if path.components().count() > DEPTH_MAX {
-        return Err(at(path)(io::Error::other(format!("directory depth exceeds {DEPTH_MAX}"))));
+        return Err(with_path(path)(io::Error::other(format!("directory depth exceeds {DEPTH_MAX}"))));
     }
     Ok(())
 }
 
 /// Visits everything under the directory `top`, located at `path`, in pre-order and sorted by name.
-pub(crate) fn below(
-    top: &Found,
+pub(crate) fn walk_tree(
+    top: &FileEntry,
     path: &Path,
-    visit: &mut dyn FnMut(&Path, &Found) -> io::Result<()>,
+    visit: &mut dyn FnMut(&Path, &FileEntry) -> io::Result<()>,
 ) -> io::Result<()> {
-    let Content::Directory(directory) = &top.content else { return Ok(()) };
-    if top.is_of_kernel() {
+    let FileContent::Directory(directory) = &top.content else { return Ok(()) };
+    if top.is_procfs_or_sysfs() {
         return Ok(());
     }
     check_depth(path)?;
-    for name in names(directory).map_err(at(path))? {
+    for name in names(directory).map_err(with_path(path))? {
         let path = path.join(&name);
-        let found = match Found::open(directory.as_fd(), name.as_ref()) {
+        let found = match FileEntry::open(directory.as_fd(), name.as_ref()) {
             // The file was removed after the directory was read.
             Err(Errno::NOENT) => continue,
-            found => found.map_err(at(&path))?,
+            found => found.map_err(with_path(&path))?,
         };
-        visit(&path, &found).map_err(at(&path))?;
-        below(&found, &path, visit)?;
+        visit(&path, &found).map_err(with_path(&path))?;
+        walk_tree(&found, &path, visit)?;
     }
     Ok(())
 }

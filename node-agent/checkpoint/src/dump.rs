@@ -11,14 +11,14 @@
 //! while CRIU waits for it. (In the last case, CRIU sees its socket close, detaches, and leaves the cgroup
 //! frozen as it found it.) Thawing is left to the caller, which knows whether the container may run.
 
-pub use checkpoint_inspect::spec::{DumpSpec, LogLevel};
+pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
 
-use crate::runaways;
-use checkpoint_criu::{Criu, QuickBreakpoints, Session, Shares, refusal};
+use crate::escaped;
+use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces, refusal};
 use checkpoint_fixups::sockets::{self, SocketError};
 use checkpoint_fixups::{terminals, vfork, watches};
-use checkpoint_inspect::spec::GHOST_BYTES;
-use checkpoint_memory::withhold::{self, Carried};
+use checkpoint_inspect::spec::GHOST_FILE_BYTES_MAX;
+use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -32,26 +32,28 @@ use std::{io, mem};
 use nix::fcntl::Flock;
 use thiserror::Error;
 
-use checkpoint_criu::image::give_own_network;
-use checkpoint_criu::rpc::{CgroupMode, Kind, NetworkLock, Options, Request};
-use checkpoint_criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
-use checkpoint_fixups::locks::Looking;
-use checkpoint_fixups::loopback::Closed;
-use checkpoint_inspect::manifest::{Manifest, SHARED_PIDS_KEY, mount_key};
-use checkpoint_inspect::verify::{Noting, Seizing};
+use checkpoint_criu::image::mark_own_network_namespace;
+use checkpoint_criu::rpc::{CgroupMode, CriuOptions, CriuRequest, Kind, NetworkLock};
+use checkpoint_criu::session::{
+    CriuEnvironment, CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult,
+};
+use checkpoint_fixups::locks::LockScan;
+use checkpoint_fixups::loopback::LoopbackBlock;
+use checkpoint_inspect::manifest::{DumpManifest, SHARED_PIDS_KEY, mount_key};
+use checkpoint_inspect::verify::{EarlyInspection, PendingSnapshot};
 
 /// The name of CRIU's log within the log directory.
-const LOG: &str = "dump.log";
+const DUMP_LOG_FILE: &str = "dump.log";
 
 /// Name and contents of the CRIU config file for options that RPC cannot set. By default, CRIU looks for a
 /// build ID in the first page of each open file, which needs a disk read if the page is not cached
 /// (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files. Validating the size is enough,
 /// because the target has the same container image and receives all other files with the task.
-const SETTINGS: (&str, &str) = ("criu.conf", "file-validation filesize\n");
+const CRIU_CONFIG: (&str, &str) = ("criu.conf", "file-validation filesize\n");
 
 /// What to do with a container once its dump is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum PostDumpAction {
     /// Kill the container because it now runs elsewhere. No thread executes another instruction, and network
     /// peers notice nothing.
     Kill,
@@ -63,19 +65,19 @@ pub enum Fate {
 pub struct DumpHooks<'a> {
     /// Called when CRIU is ready and the container is still running. A refusal aborts the dump with no side
     /// effects.
-    pub ready: &'a mut dyn FnMut() -> Result<(), Refused>,
+    pub ready: &'a mut dyn FnMut() -> Result<(), HookRefusal>,
     /// Called right after the container is frozen, before CRIU touches it. The hook blocks the container's
     /// ingress traffic, copies the memory to exclude from the dump, and returns the ranges of that memory. A
     /// refusal aborts the dump.
-    pub frozen: &'a mut dyn FnMut() -> Result<Carried, Refused>,
+    pub frozen: &'a mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>,
     /// Called when the images are complete and the container is still frozen. Decides whether to kill or keep
     /// the container, and may block indefinitely.
-    pub held: &'a mut dyn FnMut(&Phases) -> Fate,
+    pub held: &'a mut dyn FnMut(&DumpPhases) -> PostDumpAction,
 }
 
 /// The duration of each completed phase of a dump.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Phases {
+pub struct DumpPhases {
     /// Time from starting CRIU until the `ready` hook returned. The container was still running.
     pub start: Duration,
     /// Time to freeze the container and run the `frozen` hook.
@@ -87,7 +89,7 @@ pub struct Phases {
     pub snapshot: Duration,
     /// Whether the memory that the caller transfers itself was excluded from the dump. If not, the images
     /// contain it too.
-    pub withheld: bool,
+    pub memory_excluded: bool,
     /// Time spent in the `held` hook, deciding whether to kill or keep the container.
     pub held: Duration,
     /// Time to kill the container or detach from it.
@@ -96,17 +98,15 @@ pub struct Phases {
 
 /// The state in which a successful dump left the container.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum DumpOutcome {
     /// The container was killed. Its parent still has to reap the init process.
     Killed {
-        phases: Phases,
+        phases: DumpPhases,
         /// An error that CRIU reported after the container was killed.
-        complaint: Option<SessionError>,
+        late_error: Option<CriuSessionError>,
     },
     /// The container is unchanged by the dump, but frozen.
-    Kept {
-        phases: Phases,
-    },
+    Kept { phases: DumpPhases },
 }
 
 /// An error dumping a container. If the dump had already frozen the container, it stays frozen; it is
@@ -125,7 +125,7 @@ pub enum DumpError {
     Criu {
         init: i32,
         #[source]
-        cause: SessionError,
+        cause: CriuSessionError,
     },
     /// CRIU was killed, and the container could not be frozen again. The container may be running.
     #[error("failed to refreeze the container after CRIU was killed")]
@@ -133,7 +133,7 @@ pub enum DumpError {
     /// CRIU was killed and left the container's TCP connections in repair mode. Thawing the container would
     /// reset them.
     #[error("failed to take the container's TCP connections out of repair mode after CRIU was killed")]
-    Heal(#[source] SocketError),
+    TcpRepair(#[source] SocketError),
 }
 
 /// Dumps a container with CRIU. Blocks until the container is killed or CRIU detaches, so call it on a
@@ -141,49 +141,57 @@ pub enum DumpError {
 ///
 /// # Errors
 /// [`DumpError`] describes the state in which a failed dump leaves the container.
-pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result<Outcome, DumpError> {
+pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result<DumpOutcome, DumpError> {
     let images = open(&spec.images)?;
     let logs = open(&spec.logs)?;
-    let failed = |cause: SessionError| DumpError::Criu { init: spec.init, cause };
+    let failed = |cause: CriuSessionError| DumpError::Criu { init: spec.init, cause };
     // One-time, per-process initialization. Do it while the container is still running.
-    withhold::prepare();
-    runaways::prepare();
-    let mut run = Run::new(spec, hooks);
-    let mut place = Place { network: Some(format!("/proc/{}/ns/net", spec.init).into()), ..Place::default() };
+    exclude::prepare();
+    escaped::prepare();
+    let mut run = DumpRun::new(spec, hooks);
+    let mut place = CriuEnvironment {
+        network: Some(format!("/proc/{}/ns/net", spec.init).into()),
+        ..CriuEnvironment::default()
+    };
     let links = spec.logs.join("namespaces");
-    place.show_namespaces(spec.init, &links).map_err(|cause| DumpError::Directory { path: links, cause })?;
-    let mut session: Session = criu.start(place).map_err(failed)?;
-    let _breakpoints = QuickBreakpoints::begin();
+    place
+        .expose_namespaces(spec.init, &links)
+        .map_err(|cause| DumpError::Directory { path: links, cause })?;
+    let mut session: CriuSession = criu.start(place).map_err(failed)?;
+    let _breakpoints = FastBreakpoints::enable();
     let criu = session.pid().cast_signed();
     let watched = watches::paths(spec.init, &spec.freezer);
-    let (settings, content) = (spec.logs.join(SETTINGS.0), SETTINGS.1);
+    let (settings, content) = (spec.logs.join(CRIU_CONFIG.0), CRIU_CONFIG.1);
     fs::write(&settings, content).map_err(|cause| DumpError::Directory { path: settings.clone(), cause })?;
     let mut request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
     request.options.get_or_insert_default().external.extend(shared_pids(spec)?);
     request.options.get_or_insert_default().external.extend(terminals::external(spec.init));
-    let result =
-        session.run(&request, &spec.logs.join(LOG), &mut |notification| run.answer(criu, &notification));
+    let result = session.run(&request, &spec.logs.join(DUMP_LOG_FILE), &mut |notification| {
+        run.handle_notification(criu, &notification)
+    });
     drop(session);
     run.phases.finish = run.lap();
     let phases = run.phases;
-    match (result, run.fate) {
-        (result, Some(Decided::Killed)) => Ok(Outcome::Killed { phases, complaint: result.err() }),
-        (Err(SessionError::Refused { .. }), Some(Decided::Kept)) => Ok(Outcome::Kept { phases }),
-        (Err(cause @ SessionError::Gone { .. }), _) => {
-            heal(&spec.freezer)?;
+    match (result, run.applied_action) {
+        (result, Some(AppliedAction::Killed)) => Ok(DumpOutcome::Killed { phases, late_error: result.err() }),
+        (Err(CriuSessionError::Refused { .. }), Some(AppliedAction::Kept)) => {
+            Ok(DumpOutcome::Kept { phases })
+        }
+        (Err(cause @ CriuSessionError::Exited { .. }), _) => {
+            recover(&spec.freezer)?;
             Err(failed(cause))
         }
         (Err(cause), _) => Err(failed(cause)),
         // CRIU reports success only if the `post-dump` hook did not refuse, and it then kills the container
         // itself.
-        (Ok(_), _) => Ok(Outcome::Killed { phases, complaint: None }),
+        (Ok(_), _) => Ok(DumpOutcome::Killed { phases, late_error: None }),
     }
 }
 
 /// Returns the `--external` argument for a PID namespace that belongs to another container, if the container
 /// shares one.
 fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
-    if spec.shares != Some(Shares::Processes) {
+    if spec.shares != Some(SharedNamespaces::Processes) {
         return Ok(None);
     }
     let path = PathBuf::from(format!("/proc/{}/ns/pid", spec.init));
@@ -192,18 +200,18 @@ fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
 }
 
 /// Recovers a container after CRIU was killed: refreezes it and takes its TCP connections out of repair mode.
-fn heal(freezer: &Freezer) -> Result<(), DumpError> {
+fn recover(freezer: &Freezer) -> Result<(), DumpError> {
     freezer.freeze(FREEZE_TIMEOUT).map_err(DumpError::Freeze)?;
-    sockets::leave_repair(freezer).map(drop).map_err(DumpError::Heal)
+    sockets::leave_repair(freezer).map(drop).map_err(DumpError::TcpRepair)
 }
 
 /// Builds the CRIU dump request. `watched` lists the paths that the container watches with inotify. Pure.
-fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Request {
+fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> CriuRequest {
     let external = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
-    let options = Options {
+    let options = CriuOptions {
         images_dir_fd: images,
         work_dir_fd: Some(logs),
-        log_file: Some(LOG.to_owned()),
+        log_file: Some(DUMP_LOG_FILE.to_owned()),
         log_level: Some(spec.log_level.number()),
         notify_scripts: Some(true),
         pid: Some(spec.init),
@@ -212,15 +220,15 @@ fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Req
         tcp_established: Some(true),
         file_locks: Some(true),
         link_remap: Some(true),
-        ghost_limit: Some(GHOST_BYTES),
+        ghost_limit: Some(GHOST_FILE_BYTES_MAX),
         irmap_scan_paths: watched,
         orphan_pts_master: Some(true),
         manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
         network_lock: Some(NetworkLock::Skip as i32),
-        config_file: Some(spec.logs.join(SETTINGS.0).display().to_string()),
-        ..Options::default()
+        config_file: Some(spec.logs.join(CRIU_CONFIG.0).display().to_string()),
+        ..CriuOptions::default()
     };
-    Request { options: Some(options), ..Request::of(Kind::Dump) }
+    CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Dump) }
 }
 
 pub(crate) fn open(dir: &Path) -> Result<File, DumpError> {
@@ -229,141 +237,143 @@ pub(crate) fn open(dir: &Path) -> Result<File, DumpError> {
 
 /// What happened to the container after the `held` hook.
 #[derive(Debug, Clone, Copy)]
-enum Decided {
+enum AppliedAction {
     Killed,
     Kept,
 }
 
 /// The state of a dump in progress.
-struct Run<'a> {
+struct DumpRun<'a> {
     spec: &'a DumpSpec,
     hooks: DumpHooks<'a>,
     since: Instant,
-    phases: Phases,
-    carried: Carried,
-    entrance: Option<Flock<File>>,
-    locks: Option<Looking>,
-    seizing: Option<Seizing>,
-    snapshot: Option<Noting>,
-    loopback: Option<Closed>,
-    withholding: Option<Arc<AtomicBool>>,
-    fate: Option<Decided>,
+    phases: DumpPhases,
+    excluded: ExcludedMemory,
+    exec_lock: Option<Flock<File>>,
+    locks: Option<LockScan>,
+    seizing: Option<EarlyInspection>,
+    snapshot: Option<PendingSnapshot>,
+    loopback: Option<LoopbackBlock>,
+    exclusion_started: Option<Arc<AtomicBool>>,
+    applied_action: Option<AppliedAction>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> DumpRun<'a> {
     fn new(spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Self {
-        let (phases, carried) = (Phases::default(), Carried::new());
+        let (phases, excluded) = (DumpPhases::default(), ExcludedMemory::new());
         let since = Instant::now();
         Self {
             spec,
             hooks,
             since,
             phases,
-            carried,
-            entrance: None,
+            excluded,
+            exec_lock: None,
             locks: None,
             seizing: None,
             snapshot: None,
             loopback: None,
-            withholding: None,
-            fate: None,
+            exclusion_started: None,
+            applied_action: None,
         }
     }
 
-    fn answer(&mut self, criu: i32, notification: &Notification) -> Answer {
+    fn handle_notification(&mut self, criu: i32, notification: &CriuNotification) -> HookResult {
         match notification.event {
-            Event::PreDump => self.freeze(),
-            Event::QueryExtFiles => self.begin_snapshot().and_then(|()| self.withhold(criu)),
-            Event::PostDump => self.end_snapshot().and_then(|()| self.hold()),
-            Event::PreRestore
-            | Event::SetupNamespaces
-            | Event::PostSetupNamespaces
-            | Event::OrphanPtsMaster
-            | Event::PostRestore
-            | Event::PreResume
-            | Event::PostResume
-            | Event::Other(_) => Ok(()),
+            CriuEvent::PreDump => self.freeze(),
+            CriuEvent::QueryExtFiles => self.start_snapshot().and_then(|()| self.exclude_memory(criu)),
+            CriuEvent::PostDump => self.finish_snapshot().and_then(|()| self.hold()),
+            CriuEvent::PreRestore
+            | CriuEvent::SetupNamespaces
+            | CriuEvent::PostSetupNamespaces
+            | CriuEvent::OrphanPtsMaster
+            | CriuEvent::PostRestore
+            | CriuEvent::PreResume
+            | CriuEvent::PostResume
+            | CriuEvent::Other(_) => Ok(()),
         }
     }
 
     /// Handles `pre-dump`: freezes the container, which stays stopped from here on.
-    fn freeze(&mut self) -> Answer {
+    fn freeze(&mut self) -> HookResult {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
         vfork::freeze(&self.spec.freezer)?;
         // Call the `frozen` hook before any refusal: it makes the caller responsible for thawing.
-        let entrance = self.spec.freezer.close_entrance();
-        self.carried = (self.hooks.frozen)()?;
-        self.entrance =
-            Some(entrance.map_err(|_| Refused::because("an exec command is starting in the container"))?);
-        runaways::check(&self.spec.freezer)?;
-        self.seizing = Some(Seizing::begin(self.spec.init, self.spec.freezer.clone()));
+        let exec_lock = self.spec.freezer.block_exec();
+        self.excluded = (self.hooks.frozen)()?;
+        self.exec_lock = Some(
+            exec_lock.map_err(|_| HookRefusal::because("an exec command is starting in the container"))?,
+        );
+        escaped::check(&self.spec.freezer)?;
+        self.seizing = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
-            self.spec.shares.is_none().then(|| Closed::new(self.spec.init, "dump")).transpose()?;
-        self.locks = Some(Looking::begin(self.spec.freezer.clone()));
+            self.spec.shares.is_none().then(|| LoopbackBlock::new(self.spec.init, "dump")).transpose()?;
+        self.locks = Some(LockScan::start(self.spec.freezer.clone()));
         self.phases.freeze = self.lap();
         Ok(())
     }
 
     /// Starts taking the verification snapshot, once CRIU has seized all threads but not yet modified them.
-    fn begin_snapshot(&mut self) -> Answer {
-        let began = Instant::now();
-        let noting = self.seizing.take().map(|seizing| seizing.end(self.spec));
-        self.snapshot = noting.transpose().map_err(|error| refusal(&error))?;
-        self.phases.snapshot += began.elapsed();
+    fn start_snapshot(&mut self) -> HookResult {
+        let started = Instant::now();
+        let capture = self.seizing.take().map(|seizing| seizing.finish(self.spec));
+        self.snapshot = capture.transpose().map_err(|error| refusal(&error))?;
+        self.phases.snapshot += started.elapsed();
         Ok(())
     }
 
-    fn end_snapshot(&mut self) -> Answer {
-        let began = Instant::now();
-        let noting = self
+    fn finish_snapshot(&mut self) -> HookResult {
+        let started = Instant::now();
+        let capture = self
             .snapshot
             .take()
-            .ok_or_else(|| Refused::because("the installed CRIU is too old: run deploy/setup-host.sh"))?;
-        noting.end(&self.spec.images).map_err(|error| refusal(&error))?;
-        self.phases.snapshot += began.elapsed();
+            .ok_or_else(|| HookRefusal::because("the installed CRIU is too old: run deploy/setup-host.sh"))?;
+        capture.finish(&self.spec.images).map_err(|error| refusal(&error))?;
+        self.phases.snapshot += started.elapsed();
         Ok(())
     }
 
     /// Excludes the caller-transferred memory from the dump, once CRIU has seized all threads and is about to
     /// read their memory.
-    fn withhold(&mut self, criu: i32) -> Answer {
-        if self.carried.is_empty() {
+    fn exclude_memory(&mut self, criu: i32) -> HookResult {
+        if self.excluded.is_empty() {
             return Ok(());
         }
-        let carried = mem::take(&mut self.carried);
-        self.withholding =
-            Some(withhold::withhold(criu, &self.spec.images, carried).map_err(|error| refusal(&error))?);
+        let carried = mem::take(&mut self.excluded);
+        self.exclusion_started =
+            Some(exclude::exclude_memory(criu, &self.spec.images, carried).map_err(|error| refusal(&error))?);
         Ok(())
     }
 
     /// Handles `post-dump`: finalizes the images, then kills or keeps the container. CRIU thawed the cgroup
     /// after seizing the threads, so it is refrozen here to keep them stopped even if CRIU is killed.
-    fn hold(&mut self) -> Answer {
-        self.loopback.iter_mut().for_each(Closed::open);
+    fn hold(&mut self) -> HookResult {
+        self.loopback.iter_mut().for_each(LoopbackBlock::unblock);
         self.phases.dump = self.lap();
-        self.phases.withheld = self.withholding.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
+        self.phases.memory_excluded =
+            self.exclusion_started.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
         self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
         if self.spec.shares.is_none() {
-            give_own_network(&self.spec.images).map_err(|error| refusal(&error))?;
+            mark_own_network_namespace(&self.spec.images).map_err(|error| refusal(&error))?;
         }
         let locks =
-            self.locks.take().map_or(Ok(Vec::new()), Looking::end).map_err(|error| refusal(&error))?;
-        let mut manifest = Manifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
+            self.locks.take().map_or(Ok(Vec::new()), LockScan::finish).map_err(|error| refusal(&error))?;
+        let mut manifest = DumpManifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
         manifest.terminals =
-            terminals::note(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
+            terminals::record(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;
-        let fate = (self.hooks.held)(&self.phases);
+        let action = (self.hooks.held)(&self.phases);
         self.phases.held = self.lap();
-        match fate {
-            Fate::Kill => {
+        match action {
+            PostDumpAction::Kill => {
                 self.spec.freezer.kill_all().map_err(|error| refusal(&error))?;
-                self.fate = Some(Decided::Killed);
+                self.applied_action = Some(AppliedAction::Killed);
                 Ok(())
             }
-            Fate::Keep => {
-                self.fate = Some(Decided::Kept);
-                Err(Refused::because("the container is kept after the dump"))
+            PostDumpAction::Keep => {
+                self.applied_action = Some(AppliedAction::Kept);
+                Err(HookRefusal::because("the container is kept after the dump"))
             }
         }
     }

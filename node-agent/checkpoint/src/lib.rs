@@ -14,26 +14,26 @@
 //! | [`checkpoint_process`] | the freezer, ptrace and syscall injection, which all of the above use |
 
 pub mod dump;
+mod escaped;
+mod multi_container;
 pub mod restore;
-mod runaways;
-mod together;
 
 pub use checkpoint_criu as criu;
 pub use checkpoint_files as files;
 pub use checkpoint_fixups::{locks, loopback, sockets, terminals, watches};
-pub use checkpoint_inspect::{guard, manifest, preflight, verify};
-pub use checkpoint_memory::{dirty, pager, pages, withhold};
+pub use checkpoint_inspect::{manifest, preflight, validation, verify};
+pub use checkpoint_memory::{dirty, exclude, pager, pages};
 pub use checkpoint_process::{bounded, freezer, inject, ranges, traced};
 
 pub use checkpoint_process::checksums::{Checksums, ContentsDiffer};
 pub use checkpoint_process::error::chain;
 pub use criu::Criu;
-pub use criu::Shares;
-pub use dirty::{Engine, Tracker, read_pages};
-pub use dump::{DumpHooks, DumpSpec, Fate, Outcome, dump};
+pub use criu::SharedNamespaces;
+pub use dirty::{DirtyPageTracker, TrackingEngine, read_pages};
+pub use dump::{DumpHooks, DumpOutcome, DumpSpec, PostDumpAction, dump};
+pub use exclude::ExcludedMemory;
 pub use freezer::Freezer;
-pub use pages::{SealedStore, Store, StoreError};
+pub use multi_container::dump_containers;
+pub use pages::{PageStore, PageStoreError, SealedStore};
 pub use ranges::{PAGE_BYTES, Ranges, Span};
-pub use restore::{MountSource, RestoreSpec, Restored, restore};
-pub use together::dump_together;
-pub use withhold::Carried;
+pub use restore::{MountSource, RestoreSpec, RestoredContainer, restore};

@@ -21,12 +21,12 @@
 
 mod run;
 
-pub use checkpoint_inspect::spec::{Connections, MountSource, RestoreSpec};
+pub use checkpoint_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
 
-use checkpoint_criu::jail::{self, open_alone};
-use checkpoint_criu::{Criu, QuickBreakpoints, Session, Shares};
+use checkpoint_criu::jail::{self, open_detached};
+use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces};
 use checkpoint_fixups::terminals;
-use checkpoint_inspect::guard::{self, GuardError, Tightened};
+use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
 use checkpoint_inspect::verify::{self, VerifyError};
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -38,43 +38,43 @@ use nix::sys::prctl::set_child_subreaper;
 use thiserror::Error;
 
 use checkpoint_criu::cow::separate_offsets;
-use checkpoint_criu::image::{ImageError, forget_parent_death};
-use checkpoint_criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
-use checkpoint_criu::session::{Answer, Notification, Place, SessionError};
+use checkpoint_criu::image::{ImagePatchError, clear_parent_death_signals};
+use checkpoint_criu::rpc::{CgroupMode, CriuOptions, CriuRequest, InheritFd, Kind, NetworkLock};
+use checkpoint_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
 use checkpoint_fixups::locks::LockError;
-use checkpoint_inspect::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
-use checkpoint_process::inject::{InjectError, visit};
-use run::{Checkpoint, Run};
+use checkpoint_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use checkpoint_process::inject::{InjectError, inject_syscalls};
+use run::{RestoreInputs, RestoreRun};
 
 /// The name of CRIU's log within the log directory.
-const LOG: &str = "restore.log";
+const RESTORE_LOG_FILE: &str = "restore.log";
 
 /// The container's ends of the new stdin, stdout and stderr pipes. `None` where the dumped container had no
 /// pipe.
-pub type Stdio<'a> = [Option<BorrowedFd<'a>>; 3];
+pub type StdioFds<'a> = [Option<BorrowedFd<'a>>; 3];
 
 /// A restore whose CRIU process is already running and waiting for the images.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreparedRestore {
     spec: RestoreSpec,
-    session: Session,
-    _breakpoints: QuickBreakpoints,
+    session: CriuSession,
+    _breakpoints: FastBreakpoints,
     /// Descriptor numbers of the stdin, stdout and stderr pipes that CRIU inherited.
     stdio: [Option<i32>; 3],
     /// Placeholder descriptor that CRIU treats as the shared PID namespace.
-    pids: Option<InheritFd>,
+    pid_namespace: Option<InheritFd>,
     /// Init PID of the task's main container.
-    main: Option<i32>,
+    main_init: Option<i32>,
 }
 
 /// A restored, running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoredContainer {
     /// PID of the container's init, which is a child of the caller.
     pub init: i32,
     pub phases: RestorePhases,
     /// Restrictions of this node that the dumped container lacked and that image validation added.
-    pub tightened: BTreeSet<Tightened>,
+    pub added_restrictions: BTreeSet<AddedRestriction>,
 }
 
 /// The duration of each phase of a restore.
@@ -103,18 +103,18 @@ pub enum RestoreError {
         cause: io::Error,
     },
     #[error("failed to become a child subreaper")]
-    Reaper(#[source] io::Error),
+    Subreaper(#[source] io::Error),
     /// The dump manifest could not be read, or it lists a mount that the restore does not provide.
     #[error("failed to load the dump manifest")]
-    Manifest(#[from] ManifestError),
+    Manifest(#[from] DumpManifestError),
     /// CRIU's list of file locks could not be read.
     #[error("failed to determine the container's file locks")]
     Locks(#[from] LockError),
     /// The images are malformed or request more privileges than the container is allowed.
     #[error("the task's CRIU images failed validation on this node")]
-    Guard(#[from] GuardError),
+    Validation(#[from] ImageValidationError),
     #[error("failed to prepare the CRIU images for restore")]
-    Image(#[from] ImageError),
+    Image(#[from] ImagePatchError),
     #[error("failed to join the namespaces of the task's main container")]
     Join(#[source] io::Error),
     /// The restored container failed verification.
@@ -125,14 +125,14 @@ pub enum RestoreError {
     Criu {
         images: PathBuf,
         #[source]
-        cause: SessionError,
+        cause: CriuSessionError,
     },
 }
 
 /// Starts CRIU for a restore ahead of time, before the images are available. Makes the caller a child
 /// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
-pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepared, RestoreError> {
-    set_child_subreaper(true).map_err(|errno| RestoreError::Reaper(errno.into()))?;
+pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
+    set_child_subreaper(true).map_err(|errno| RestoreError::Subreaper(errno.into()))?;
     verify::prepare();
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
@@ -144,33 +144,40 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
-    let mut pids = None;
-    if spec.shares == Some(Shares::Processes) {
+    let mut pid_namespace = None;
+    if spec.shares == Some(SharedNamespaces::Processes) {
         // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its own as a
-        // placeholder; `Joining` joins the real one.
+        // placeholder; `NamespaceJoiner` joins the real one.
         let own = open(Path::new("/proc/self/ns/pid"))?;
-        pids = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
+        pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
     }
-    let place = Place { cgroups: spec.cgroups.clone(), inherit, ..Place::default() };
-    let shown = jail::of_container(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
+    let place = CriuEnvironment { cgroups: spec.cgroups.clone(), inherit, ..CriuEnvironment::default() };
+    let shown = jail::container_binds(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
     let session = criu
         .start_jailed(place, &shown)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
-    Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers, pids, main: None })
+    Ok(PreparedRestore {
+        spec,
+        session,
+        _breakpoints: FastBreakpoints::enable(),
+        stdio: numbers,
+        pid_namespace,
+        main_init: None,
+    })
 }
 
-/// Restores a container in one step: calls [`prepare`], then [`Prepared::run`].
+/// Restores a container in one step: calls [`prepare`], then [`PreparedRestore::run`].
 pub fn restore(
     criu: &Criu,
     spec: RestoreSpec,
-    stdio: Stdio<'_>,
-    hook: &mut dyn FnMut(Notification) -> Answer,
-) -> Result<Restored, RestoreError> {
+    stdio: StdioFds<'_>,
+    hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+) -> Result<RestoredContainer, RestoreError> {
     prepare(criu, spec, stdio)?.run(hook)
 }
 
-impl Prepared {
+impl PreparedRestore {
     /// Returns the PID of the waiting CRIU process.
     #[must_use]
     pub fn pid(&self) -> u32 {
@@ -179,8 +186,8 @@ impl Prepared {
 
     /// Sets the init PID of the container whose namespaces this container shares. That container's restore
     /// must have reached `setup-namespaces`.
-    pub fn beside(&mut self, main: i32) {
-        self.main = Some(main);
+    pub fn set_main_init(&mut self, main: i32) {
+        self.main_init = Some(main);
     }
 
     /// Restores the container and returns once it is running.
@@ -189,32 +196,45 @@ impl Prepared {
     /// Init is placed in the container's cgroups before the `setup-namespaces` hook, and no container code
     /// runs until the `post-resume` hook returns.
     ///
-    /// The restored init has no parent-death signal, even if it had one when dumped. Use [`die_with_parent`]
+    /// The restored init has no parent-death signal, even if it had one when dumped. Use [`set_parent_death_signal`]
     /// to set it again.
     ///
     /// # Errors
     /// [`RestoreError`] describes the state that a failed restore leaves behind.
-    pub fn run(mut self, hook: &mut dyn FnMut(Notification) -> Answer) -> Result<Restored, RestoreError> {
-        let manifest = Manifest::read(&self.spec.images)?;
+    pub fn run(
+        mut self,
+        hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+    ) -> Result<RestoredContainer, RestoreError> {
+        let manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
         let locks = manifest.locks;
-        let admitted = self.spec.grant.as_ref().map(|grant| guard::admit(&self.spec, grant, &locks));
-        let tightened = admitted.transpose()?.unwrap_or_default();
-        forget_parent_death(&self.spec.images)?;
+        let admitted = self
+            .spec
+            .security_context
+            .as_ref()
+            .map(|grant| validation::validate_images(&self.spec, grant, &locks));
+        let added_restrictions = admitted.transpose()?.unwrap_or_default();
+        clear_parent_death_signals(&self.spec.images)?;
         separate_offsets(&self.spec.images)?;
-        let open =
-            |dir: &Path| open_alone(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause });
+        let open = |dir: &Path| {
+            open_detached(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause })
+        };
         let images = open(&self.spec.images)?;
         let logs = open(&self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
-        inherited.extend(self.pids.take());
+        inherited.extend(self.pid_namespace.take());
         let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
-        let log = self.spec.logs.join(LOG);
-        let checkpoint =
-            Checkpoint { locks, terminals: terminals::Restoring::of(manifest.terminals), tightened };
-        let mut run = Run::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main), hook);
-        let result = self.session.run(&request, &log, &mut |notification| run.answer(notification));
-        run.end(result.map(drop))
+        let log = self.spec.logs.join(RESTORE_LOG_FILE);
+        let checkpoint = RestoreInputs {
+            locks,
+            terminals: terminals::TerminalRestorer::of(manifest.terminals),
+            added_restrictions,
+        };
+        let mut run =
+            RestoreRun::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main_init), hook);
+        let result =
+            self.session.run(&request, &log, &mut |notification| run.handle_notification(notification));
+        run.finish(result.map(drop))
     }
 }
 
@@ -223,9 +243,11 @@ impl Prepared {
 ///
 /// # Errors
 /// Fails if init has exited or does not stop for syscall injection.
-pub fn die_with_parent(init: i32) -> Result<(), InjectError> {
+pub fn set_parent_death_signal(init: i32) -> Result<(), InjectError> {
     let signal = [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
-    visit(init, |visit| visit.call(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop))
+    inject_syscalls(init, |visit| {
+        visit.syscall(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop)
+    })
 }
 
 /// Maps each dumped stdio pipe to the descriptor that replaces it. A pipe shared by two streams must be
@@ -248,29 +270,29 @@ fn request(
     inherit_fd: Vec<InheritFd>,
     images: BorrowedFd<'_>,
     logs: BorrowedFd<'_>,
-) -> Request {
+) -> CriuRequest {
     let external =
         |mount: &MountSource| format!("mnt[{}]:{}", mount_key(&mount.path), mount.source.display());
-    let options = Options {
+    let options = CriuOptions {
         images_dir_fd: images.as_raw_fd(),
         work_dir_fd: Some(logs.as_raw_fd()),
-        log_file: Some(LOG.to_owned()),
+        log_file: Some(RESTORE_LOG_FILE.to_owned()),
         log_level: Some(spec.log_level.number()),
         notify_scripts: Some(true),
         root: Some(spec.root.display().to_string()),
         external: spec.mounts.iter().map(external).collect(),
         inherit_fd,
         empty_ns: Some(libc::CLONE_NEWNET.unsigned_abs()),
-        tcp_established: Some(spec.connections == Connections::Keep),
-        tcp_close: Some(spec.connections == Connections::Close),
+        tcp_established: Some(spec.connections == TcpRestoreMode::Keep),
+        tcp_close: Some(spec.connections == TcpRestoreMode::Close),
         file_locks: Some(true),
         link_remap: Some(true),
         orphan_pts_master: Some(true),
         manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
         network_lock: Some(NetworkLock::Skip as i32),
-        ..Options::default()
+        ..CriuOptions::default()
     };
-    Request { options: Some(options), ..Request::of(Kind::Restore) }
+    CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Restore) }
 }
 
 fn open(dir: &Path) -> Result<fs::File, RestoreError> {

@@ -14,14 +14,14 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::criu::session::{Event, Refused};
-use container_checkpoint::dirty::{PageBatch, ProcessScan, Read};
-use container_checkpoint::pager::{Pager, Report};
+use container_checkpoint::criu::session::{CriuEvent, HookRefusal};
+use container_checkpoint::dirty::{PageBatch, PageReadOutcome, ProcessScan};
+use container_checkpoint::pager::{Pager, PagerReport};
 use container_checkpoint::{
-    Carried, DumpHooks, Engine, Fate, Outcome, Ranges, Restored, SealedStore, Span, Store, StoreError,
-    Tracker, dump, read_pages,
+    DirtyPageTracker, DumpHooks, DumpOutcome, ExcludedMemory, PageStore, PageStoreError, PostDumpAction,
+    Ranges, RestoredContainer, SealedStore, Span, TrackingEngine, dump, read_pages,
 };
-use fixture::{Container, PATIENCE, chain, criu, holding, workload};
+use fixture::{Container, TEST_TIMEOUT, chain, criu, holding, workload};
 
 /// Not a test: the entry point when this binary runs as the container's workload.
 #[test]
@@ -30,14 +30,14 @@ fn workload() {
 }
 
 /// Dumps and kills the container, with its memory going into a page store instead of the CRIU images.
-fn dump_away(container: &mut Container) -> SealedStore {
+fn dump_and_kill(container: &mut Container) -> SealedStore {
     let mut store = new_store();
     let freezer = container.freezer();
     let mut take = || {
         let pids = freezer.pids().expect("pids");
         let carried =
-            pids.iter().map(|pid| (*pid, memory::take(*pid, memory::number_inside(*pid), &mut store)));
-        Ok(carried.collect::<Carried>())
+            pids.iter().map(|pid| (*pid, memory::take(*pid, memory::container_pid(*pid), &mut store)));
+        Ok(carried.collect::<ExcludedMemory>())
     };
     dump_with(container, &mut take);
     eprintln!(
@@ -48,17 +48,17 @@ fn dump_away(container: &mut Container) -> SealedStore {
     store.seal().expect("seal")
 }
 
-fn new_store() -> Store {
-    Store::create(&env::temp_dir(), 4 << 30).expect("a store")
+fn new_store() -> PageStore {
+    PageStore::create(&env::temp_dir(), 4 << 30).expect("a store")
 }
 
-fn dump_with(container: &mut Container, take: &mut dyn FnMut() -> Result<Carried, Refused>) {
-    let hooks = DumpHooks { ready: &mut || Ok(()), frozen: take, held: &mut |_| Fate::Kill };
+fn dump_with(container: &mut Container, take: &mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>) {
+    let hooks = DumpHooks { ready: &mut || Ok(()), frozen: take, held: &mut |_| PostDumpAction::Kill };
     let outcome = dump(&criu(), &container.dump_spec(), hooks);
     match outcome.unwrap_or_else(|error| panic!("{}", chain(&error))) {
-        Outcome::Killed { phases, complaint: None } => {
+        DumpOutcome::Killed { phases, late_error: None } => {
             eprintln!("{phases:?}");
-            assert!(phases.withheld, "the memory was not excluded from the CRIU dump");
+            assert!(phases.memory_excluded, "the memory was not excluded from the CRIU dump");
         }
         other => panic!("{other:?}"),
     }
@@ -66,47 +66,47 @@ fn dump_with(container: &mut Container, take: &mut dyn FnMut() -> Result<Carried
 }
 
 /// A page store that is filled in pre-copy rounds while the container runs.
-struct Copy {
-    tracker: Tracker,
-    store: Store,
+struct PreCopy {
+    tracker: DirtyPageTracker,
+    store: PageStore,
     /// The pages in the store, by container PID.
-    there: BTreeMap<u32, Ranges>,
+    stored: BTreeMap<u32, Ranges>,
 }
 
-impl Copy {
+impl PreCopy {
     /// Runs one pre-copy round. Returns the ranges to exclude from the CRIU dump, and the number of pages
     /// sent.
-    fn round(&mut self, frozen: bool) -> (Carried, u64) {
+    fn round(&mut self, frozen: bool) -> (ExcludedMemory, u64) {
         let scan = self.tracker.scan().expect("scan");
-        for ended in &scan.ended {
-            self.store.forget(*ended);
-            self.there.remove(ended);
+        for ended in &scan.exited {
+            self.store.remove_process(*ended);
+            self.stored.remove(ended);
         }
         let sent = scan.processes.iter().map(|found| self.send(found, frozen)).sum();
         (scan.processes.into_iter().map(|found| (found.pid, found.mappings)).collect(), sent)
     }
 
     fn send(&mut self, found: &ProcessScan, frozen: bool) -> u64 {
-        let Self { tracker, store, there } = self;
-        let there = there.entry(found.process).or_default();
+        let Self { tracker, store, stored } = self;
+        let stored = stored.entry(found.process).or_default();
         if found.fresh {
-            store.forget(found.process);
-            *there = Ranges::new();
+            store.remove_process(found.process);
+            *stored = Ranges::new();
         }
-        store.drop_pages(found.process, &found.dropped(there));
+        store.drop_pages(found.process, &found.dropped(stored));
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
-            tracker.sent(found.pid, batch);
+            tracker.record_sent(found.pid, batch);
             store.write(found.process, batch.address, batch.bytes)
         };
-        let read = read_pages::<StoreError>(found.pid, &found.written, &files, &mut keep);
-        let Read { delivered, zero, unread } = read.expect("read");
+        let read = read_pages::<PageStoreError>(found.pid, &found.written, &files, &mut keep);
+        let PageReadOutcome { delivered, zero, unread } = read.expect("read");
         assert!(!frozen || unread.is_empty(), "{unread:?}");
-        tracker.owe(found.pid, &unread);
-        tracker.sent_nothing(found.pid, &zero);
+        tracker.mark_dirty(found.pid, &unread);
+        tracker.record_zero(found.pid, &zero);
         store.drop_pages(found.process, &zero);
-        store.set_carried(found.process, found.mappings.clone()).expect("within the range limit");
-        *there = there.intersect(&found.present).subtract(&zero).union(&delivered);
+        store.set_excluded(found.process, found.mappings.clone()).expect("within the range limit");
+        *stored = stored.intersect(&found.present).subtract(&zero).union(&delivered);
         delivered.pages()
     }
 }
@@ -119,18 +119,18 @@ fn images_bytes(images: &Path) -> u64 {
 }
 
 /// Restores the container with a pager, and returns the pager while it is still filling memory.
-fn restore(container: &mut Container, store: SealedStore) -> Result<(Restored, Pager), String> {
+fn restore(container: &mut Container, store: SealedStore) -> Result<(RestoredContainer, Pager), String> {
     let freezer = container.freezer();
     let (mut store, mut pager) = (Some(store), None);
     let restored = container.restore(&mut |notification| {
-        if notification.event == Event::PostRestore {
+        if notification.event == CriuEvent::PostRestore {
             let begun = Instant::now();
             let store = store.take().expect("only one post-restore notification");
             let mut started = Pager::start(store, freezer.pids().expect("pids")).expect("a pager");
             let report = report(&mut started);
             eprintln!("{report:?} after {:?}", begun.elapsed());
-            if let Report::Failed { message } = report {
-                return Err(Refused::because(message));
+            if let PagerReport::Failed { message } = report {
+                return Err(HookRefusal::because(message));
             }
             pager = Some(started);
         }
@@ -139,8 +139,8 @@ fn restore(container: &mut Container, store: SealedStore) -> Result<(Restored, P
     Ok((restored, pager.expect("a post-restore notification")))
 }
 
-fn report(pager: &mut Pager) -> Report {
-    let deadline = Instant::now() + PATIENCE;
+fn report(pager: &mut Pager) -> PagerReport {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(report) = pager.report() {
             return report;
@@ -150,48 +150,48 @@ fn report(pager: &mut Pager) -> Report {
     }
 }
 
-fn there_and_back(mib: usize, times: usize) {
+fn dump_and_restore(mib: usize, times: usize) {
     let mut container = Container::start(mib);
     for _ in 0..times {
         let before = container.rounds.next();
-        let store = dump_away(&mut container);
+        let store = dump_and_kill(&mut container);
         let (restored, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
         eprintln!("{restored:?}");
         assert!(container.rounds.next() > before);
         let filled = report(&mut pager);
         eprintln!("{filled:?}");
-        assert!(matches!(filled, Report::Filled { .. }));
+        assert!(matches!(filled, PagerReport::Filled { .. }));
         container.rounds.next();
     }
 }
 
 #[test]
-fn a_container_goes_there_and_back() {
-    there_and_back(16, 3);
+fn dumps_and_restores_container() {
+    dump_and_restore(16, 3);
 }
 
 #[test]
-fn a_container_with_much_memory_goes_there_and_back() {
-    there_and_back(256, 2);
+fn restores_large_container_through_pager() {
+    dump_and_restore(256, 2);
 }
 
 /// Pre-copies memory while the container runs, and checks that only the remaining dirty pages are sent during
 /// the freeze.
 #[test]
-fn a_container_that_was_copied_while_it_ran_goes_there_and_back() {
+fn restores_container_after_precopy() {
     let mut container = Container::start(64);
     for _ in 0..2 {
-        let [first, last] = copied_there_and_back(&mut container);
+        let [first, last] = precopy_and_restore(&mut container);
         assert!(first > (64 << 8) && last < first / 4, "{first} and {last} pages");
     }
 }
 
 /// Pre-copies, dumps and restores the container. Returns the number of pages sent in the first and the last
 /// round.
-fn copied_there_and_back(container: &mut Container) -> [u64; 2] {
+fn precopy_and_restore(container: &mut Container) -> [u64; 2] {
     container.rounds.next();
-    let tracker = Tracker::new(Engine::detect(), container.freezer()).with_files();
-    let mut copy = Copy { tracker, store: new_store(), there: BTreeMap::new() };
+    let tracker = DirtyPageTracker::new(TrackingEngine::detect(), container.freezer()).with_files();
+    let mut copy = PreCopy { tracker, store: new_store(), stored: BTreeMap::new() };
     let (_, first) = copy.round(false);
     for _ in 0..3 {
         container.rounds.next();
@@ -209,61 +209,61 @@ fn copied_there_and_back(container: &mut Container) -> [u64; 2] {
     );
     let store = copy.store.seal().expect("seal");
     let (_, mut pager) = restore(container, store).unwrap_or_else(|error| panic!("{error}"));
-    assert!(matches!(report(&mut pager), Report::Filled { .. }));
+    assert!(matches!(report(&mut pager), PagerReport::Filled { .. }));
     container.rounds.next();
     [first, last]
 }
 
 /// Checks that memory dumped by CRIU is restored correctly alongside memory from the page store.
-fn held_there_and_back(what: &str) {
+fn dump_and_restore_holding(what: &str) {
     let mut container = Container::holding(what, &|_| {});
     for _ in 0..2 {
         container.rounds.next();
-        let store = dump_away(&mut container);
+        let store = dump_and_kill(&mut container);
         let (_, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
-        assert!(matches!(report(&mut pager), Report::Filled { .. }));
+        assert!(matches!(report(&mut pager), PagerReport::Filled { .. }));
         container.rounds.next();
     }
 }
 
 /// CRIU dumps shared memory that isn't in the page store.
 #[test]
-fn shared_memory_goes_along() {
-    held_there_and_back(holding::SHARED);
+fn shared_memory_is_restored() {
+    dump_and_restore_holding(holding::SHARED);
 }
 
 #[test]
-fn shared_memory_is_copied_while_it_runs() {
+fn shared_memory_is_precopied() {
     let mut container = Container::holding(holding::SHARED, &|_| {});
     for _ in 0..3 {
-        copied_there_and_back(&mut container);
+        precopy_and_restore(&mut container);
         assert!(images_bytes(&container.images()) < holding::MAPPED_BYTES as u64);
     }
 }
 
 /// The workload installs one guard page and removes another between any two rounds.
 #[test]
-fn guard_pages_go_along() {
+fn guard_pages_are_restored() {
     if !holding::can_guard() {
         eprintln!("skipped: this kernel has no guard pages");
         return;
     }
     for what in [holding::GUARDED, holding::SHARED_GUARDED] {
-        held_there_and_back(what);
+        dump_and_restore_holding(what);
         let mut container = Container::holding(what, &|_| {});
         for _ in 0..3 {
-            copied_there_and_back(&mut container);
+            precopy_and_restore(&mut container);
         }
     }
 }
 
 #[test]
-fn huge_pages_go_along() {
+fn huge_pages_are_restored() {
     let Some(_pages) = HugePages::reserve() else {
         eprintln!("skipped: failed to reserve huge pages");
         return;
     };
-    held_there_and_back(holding::HUGE_PAGES);
+    dump_and_restore_holding(holding::HUGE_PAGES);
 }
 
 /// Reserves additional huge pages on the host until dropped.
@@ -274,11 +274,11 @@ struct HugePages {
 impl HugePages {
     const COUNT: &str = "/proc/sys/vm/nr_hugepages";
     /// Number of huge pages to add: twice what the workload maps.
-    const MORE: u64 = 4;
+    const EXTRA_PAGES: u64 = 4;
 
     fn reserve() -> Option<Self> {
         let reserved = Self { before: Self::count()? };
-        let wanted = reserved.before + Self::MORE;
+        let wanted = reserved.before + Self::EXTRA_PAGES;
         fs::write(Self::COUNT, wanted.to_string()).ok()?;
         (Self::count()? >= wanted).then_some(reserved)
     }
@@ -295,20 +295,22 @@ impl Drop for HugePages {
 }
 
 #[test]
-fn memory_that_has_no_place_is_refused_and_nothing_runs() {
+fn unmapped_stored_pages_fail_the_restore() {
     let mut container = Container::start(1);
     let before = container.rounds.next();
     let at_dump = |container: &Container| container.rounds_on_disk();
-    let store = dump_away(&mut container);
+    let store = dump_and_kill(&mut container);
     assert!(at_dump(&container) >= before);
-    let mut wrong = Store::create(&env::temp_dir(), 1 << 20).expect("a store");
+    let mut wrong = PageStore::create(&env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(1, 0x10_0000, &[1; 4096]).expect("store");
-    wrong.set_carried(1, [Span { start: 0x10_0000, end: 0x20_0000 }].into_iter().collect()).expect("within the range limit");
+    wrong
+        .set_excluded(1, [Span { start: 0x10_0000, end: 0x20_0000 }].into_iter().collect())
+        .expect("within the range limit");
     let on_disk = at_dump(&container);
     let refused = restore(&mut container, wrong.seal().expect("seal"));
     assert!(refused.unwrap_err().contains("no suitable mapping"));
     assert_eq!(at_dump(&container), on_disk, "the container must not have run");
     let (_, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
     container.rounds.next();
-    assert!(matches!(report(&mut pager), Report::Filled { .. }));
+    assert!(matches!(report(&mut pager), PagerReport::Filled { .. }));
 }

@@ -15,10 +15,10 @@ use std::process::{Command, Stdio, id};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::criu::session::{Event, Refused, SessionError};
+use container_checkpoint::criu::session::{CriuEvent, CriuSessionError, HookRefusal};
 use container_checkpoint::dump::DumpError;
 use container_checkpoint::{
-    Carried, DumpHooks, DumpSpec, Fate, Freezer, Outcome, Ranges, Span, dump, preflight,
+    DumpHooks, DumpOutcome, DumpSpec, ExcludedMemory, Freezer, PostDumpAction, Ranges, Span, dump, preflight,
 };
 use fixture::{Container, chain, children, criu, freezers, kill_by_pid, locking, wait_for, workload};
 use nix::fcntl::{FcntlArg, fcntl};
@@ -47,35 +47,36 @@ fn agent() {
     let result = dump(
         &criu(),
         &spec,
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(Carried::new()), held: &mut hold },
+        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(ExcludedMemory::new()), held: &mut hold },
     );
     unreachable!("{result:?}");
 }
 
 /// Dumps the container, and then keeps or kills it according to `fate`.
-fn dumped(container: &Container, fate: Fate) -> Outcome {
-    let hooks = DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(Carried::new()), held: &mut |_| fate };
+fn dumped(container: &Container, fate: PostDumpAction) -> DumpOutcome {
+    let hooks =
+        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(ExcludedMemory::new()), held: &mut |_| fate };
     let outcome = dump(&criu(), &container.dump_spec(), hooks);
     outcome.unwrap_or_else(|error| panic!("{}", chain(&error)))
 }
 
-fn dump_away(container: &mut Container) {
-    match dumped(container, Fate::Kill) {
-        Outcome::Killed { phases, complaint: None } => eprintln!("{phases:?}"),
+fn dump_and_kill(container: &mut Container) {
+    match dumped(container, PostDumpAction::Kill) {
+        DumpOutcome::Killed { phases, late_error: None } => eprintln!("{phases:?}"),
         other => panic!("{other:?}"),
     }
     container.wait_until_gone();
 }
 
 /// Starts a small container for each cgroup freezer version that the host has.
-fn one_of_each() -> impl Iterator<Item = Container> {
+fn container_per_freezer() -> impl Iterator<Item = Container> {
     freezers().into_iter().map(|top| Container::start_below(&top, 1))
 }
 
 /// Asserts that the container is frozen, thaws it, and asserts that it resumes with its memory and connection
 /// intact.
-fn goes_on(container: &Container) {
-    container.rounds.are_still();
+fn assert_resumes(container: &Container) {
+    container.rounds.assert_stopped();
     assert!(container.freezer().is_frozen().expect("a state"));
     container.freezer().thaw().expect("thaw");
     let first = container.rounds.next();
@@ -83,28 +84,31 @@ fn goes_on(container: &Container) {
 }
 
 #[test]
-fn a_container_goes_there_and_back() {
-    freezers().iter().for_each(|top| there_and_back(Container::start_below(top, 16)));
+fn dumps_and_restores_container() {
+    freezers().iter().for_each(|top| dump_and_restore(Container::start_below(top, 16)));
 }
 
-fn there_and_back(mut container: Container) {
+fn dump_and_restore(mut container: Container) {
     for _ in 0..2 {
         let before = container.rounds.next();
-        dump_away(&mut container);
+        dump_and_kill(&mut container);
         let at_dump = container.rounds_on_disk();
         assert!(at_dump >= before);
         let restored = container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{error}"));
         eprintln!("{restored:?}");
         assert!(container.rounds.next() >= at_dump);
         container.rounds.next();
-        assert!(children(id()).contains(&restored.init.cast_unsigned()), "the restored init must be our child");
-        sees_its_cgroup_as_root(restored.init);
+        assert!(
+            children(id()).contains(&restored.init.cast_unsigned()),
+            "the restored init must be our child"
+        );
+        assert_cgroup_namespace(restored.init);
     }
 }
 
 /// Asserts that the container's cgroup has its full path on the host, but appears as `/` in its cgroup
 /// namespace.
-fn sees_its_cgroup_as_root(init: i32) {
+fn assert_cgroup_namespace(init: i32) {
     let path = format!("/proc/{init}/cgroup");
     let namespace = format!("--cgroup=/proc/{init}/ns/cgroup");
     let inside = Command::new("nsenter").args([&namespace, "cat", &path]).output().expect("nsenter").stdout;
@@ -124,8 +128,8 @@ fn locks(container: &Container) -> BTreeSet<String> {
         for fd in fs::read_dir(base.join("fdinfo")).expect("descriptors").flatten() {
             let info = fs::read_to_string(fd.path()).unwrap_or_default();
             for lock in info.lines().filter(|line| line.starts_with("lock:")) {
-                let words: Vec<&str> = lock.split_ascii_whitespace().collect();
-                let lock = [&words[2..5], &words[7..]].concat().join(" ");
+                let fields: Vec<&str> = lock.split_ascii_whitespace().collect();
+                let lock = [&fields[2..5], &fields[7..]].concat().join(" ");
                 found.insert(format!("process {number}, {}: {lock}", fd.file_name().display()));
             }
         }
@@ -135,13 +139,13 @@ fn locks(container: &Container) -> BTreeSet<String> {
 
 /// Includes locks on memory-mapped files, which CRIU loses on its own.
 #[test]
-fn file_locks_go_along() {
+fn file_locks_are_restored() {
     let mut container = Container::holding("locks", &|_| {});
     let before = locks(&container);
     eprintln!("{before:#?}");
     assert_eq!(before.len(), 9, "the workload must hold all test locks");
     for _ in 0..2 {
-        dump_away(&mut container);
+        dump_and_kill(&mut container);
         let mut held = BTreeSet::new();
         let restored = container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{error}"));
         eprintln!("{restored:?}");
@@ -154,17 +158,17 @@ fn file_locks_go_along() {
 /// CRIU's dump omits a lock that a child took through an inherited descriptor. Here another process takes
 /// that lock before the restore.
 #[test]
-fn a_lock_that_is_lost_is_named_and_nothing_runs() {
+fn lost_lock_fails_the_restore() {
     let mut container = Container::holding("locks", &|_| {});
-    dump_away(&mut container);
+    dump_and_kill(&mut container);
     let at_dump = container.rounds_on_disk();
     let path = container.images().with_file_name("root/tmp/posix");
     let file = fs::File::options().write(true).open(path).expect("the locked file");
     let lock = locking::range(libc::F_WRLCK, 205, 1);
     fcntl(&file, FcntlArg::F_SETLK(&lock)).expect("a lock");
     let refused = container.restore(&mut |_| Ok(())).unwrap_err();
-    let says = "held a POSIX write lock of the bytes from 200 to 209 on /tmp/posix (descriptor 0)";
-    assert!(refused.contains(says), "{refused}");
+    let expected = "held a POSIX write lock of the bytes from 200 to 209 on /tmp/posix (descriptor 0)";
+    assert!(refused.contains(expected), "{refused}");
     drop(file);
     assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{error}"));
@@ -172,19 +176,19 @@ fn a_lock_that_is_lost_is_named_and_nothing_runs() {
 }
 
 #[test]
-fn a_container_that_is_kept_goes_on_when_thawed() {
-    for container in one_of_each() {
+fn kept_container_resumes_when_thawed() {
+    for container in container_per_freezer() {
         for _ in 0..2 {
-            assert!(matches!(dumped(&container, Fate::Keep), Outcome::Kept { .. }));
-            goes_on(&container);
+            assert!(matches!(dumped(&container, PostDumpAction::Keep), DumpOutcome::Kept { .. }));
+            assert_resumes(&container);
         }
     }
 }
 
 #[test]
-fn a_refusal_after_the_freeze_leaves_it_frozen() {
+fn hook_failure_after_freeze_leaves_container_frozen() {
     let container = Container::start(1);
-    let mut refuse = || Err(Refused::because("no ingress block"));
+    let mut refuse = || Err(HookRefusal::because("no ingress block"));
     let hooks = DumpHooks {
         ready: &mut || Ok(()),
         frozen: &mut refuse,
@@ -192,33 +196,34 @@ fn a_refusal_after_the_freeze_leaves_it_frozen() {
     };
     let error = dump(&criu(), &container.dump_spec(), hooks).unwrap_err();
     assert!(chain(&error).contains("no ingress block"), "{}", chain(&error));
-    goes_on(&container);
+    assert_resumes(&container);
 }
 
 #[test]
-fn connections_survive_the_death_of_criu() {
-    one_of_each().for_each(criu_dies_holding);
+fn connections_survive_criu_crash() {
+    container_per_freezer().for_each(kill_criu_after_dump);
 }
 
-fn criu_dies_holding(container: Container) {
+fn kill_criu_after_dump(container: Container) {
     let mut hold = |_: &_| {
         let criu = children(id());
         let killed = criu.into_iter().filter(|pid| is_criu(*pid)).map(kill_by_pid).count();
         assert_eq!(killed, 1, "expected exactly one CRIU process");
-        Fate::Keep
+        PostDumpAction::Keep
     };
-    let hooks = DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(Carried::new()), held: &mut hold };
+    let hooks =
+        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(ExcludedMemory::new()), held: &mut hold };
     let error = dump(&criu(), &container.dump_spec(), hooks).expect_err("CRIU is dead");
-    assert!(matches!(error, DumpError::Criu { cause: SessionError::Gone { .. }, .. }), "{error:?}");
-    goes_on(&container);
+    assert!(matches!(error, DumpError::Criu { cause: CriuSessionError::Exited { .. }, .. }), "{error:?}");
+    assert_resumes(&container);
 }
 
 #[test]
-fn a_container_stays_frozen_when_the_agent_dies() {
-    one_of_each().for_each(agent_dies_holding);
+fn container_stays_frozen_after_agent_crash() {
+    container_per_freezer().for_each(kill_agent_after_dump);
 }
 
-fn agent_dies_holding(container: Container) {
+fn kill_agent_after_dump(container: Container) {
     let spec = container.dump_spec();
     let mut agent = Command::new(env::current_exe().expect("the test binary's path"))
         .args(["workload", "--exact", "--nocapture"])
@@ -232,19 +237,19 @@ fn agent_dies_holding(container: Container) {
     kill_by_pid(agent.id());
     assert_eq!(agent.wait().expect("the agent's exit status").signal(), Some(9));
     wait_for("CRIU to exit", || !held_by.iter().any(|pid| is_criu(*pid)));
-    goes_on(&container);
+    assert_resumes(&container);
 }
 
 #[test]
-fn a_refused_restore_leaves_nothing_and_can_be_repeated() {
+fn rejected_restore_cleans_up_and_can_be_retried() {
     let mut container = Container::start(1);
-    dump_away(&mut container);
+    dump_and_kill(&mut container);
     let at_dump = container.rounds_on_disk();
-    for stage in [Event::SetupNamespaces, Event::PostRestore] {
+    for stage in [CriuEvent::SetupNamespaces, CriuEvent::PostRestore] {
         let mut init = None;
         let refused = container.restore(&mut |notification| {
             init = notification.pid.or(init);
-            if notification.event == stage { Err(Refused::because("migration aborted")) } else { Ok(()) }
+            if notification.event == stage { Err(HookRefusal::because("migration aborted")) } else { Ok(()) }
         });
         assert!(refused.unwrap_err().contains("migration aborted"));
         container.init = init.unwrap();
@@ -256,13 +261,13 @@ fn a_refused_restore_leaves_nothing_and_can_be_repeated() {
 }
 
 #[test]
-fn nothing_is_left_of_a_restore_whose_criu_dies() {
+fn criu_crash_during_restore_cleans_up() {
     let mut container = Container::start(1);
-    dump_away(&mut container);
+    dump_and_kill(&mut container);
     let at_dump = container.rounds_on_disk();
     let mut init = 0;
     let failed = container.restore(&mut |notification| {
-        if notification.event == Event::PostRestore {
+        if notification.event == CriuEvent::PostRestore {
             init = notification.pid.expect("a pid");
             let criu = children(id()).into_iter().filter(|pid| is_criu(*pid)).map(kill_by_pid);
             assert_eq!(criu.count(), 1, "expected exactly one CRIU process");
@@ -278,7 +283,7 @@ fn nothing_is_left_of_a_restore_whose_criu_dies() {
 }
 
 #[test]
-fn a_freezer_stops_thaws_and_kills() {
+fn freezer_freezes_thaws_and_kills() {
     for top in freezers() {
         let cgroup = fixture::make_cgroup(&top);
         let freezer = Freezer::at(&cgroup).unwrap();
@@ -286,25 +291,25 @@ fn a_freezer_stops_thaws_and_kills() {
         fs::write(cgroup.join("cgroup.procs"), counter.id().to_string()).unwrap();
         let used = || fs::read_to_string(format!("/proc/{}/schedstat", counter.id())).unwrap();
         for _ in 0..20 {
-            freezer.freeze(fixture::PATIENCE).unwrap();
+            freezer.freeze(fixture::TEST_TIMEOUT).unwrap();
             let before = used();
             assert!(freezer.is_frozen().unwrap() && before == used(), "{}", top.display());
             freezer.thaw().unwrap();
             wait_for("the counter to run", || used() != before);
         }
-        freezer.freeze(fixture::PATIENCE).unwrap();
+        freezer.freeze(fixture::TEST_TIMEOUT).unwrap();
         freezer.kill_all().unwrap();
         assert_eq!(counter.wait().unwrap().signal(), Some(9));
         assert!(freezer.pids().unwrap().is_empty());
         fs::remove_dir(&cgroup).unwrap();
         assert!(
-            freezer.freeze(fixture::PATIENCE).unwrap_err().to_string().contains(cgroup.to_str().unwrap())
+            freezer.freeze(fixture::TEST_TIMEOUT).unwrap_err().to_string().contains(cgroup.to_str().unwrap())
         );
     }
 }
 
 #[test]
-fn preflight_finds_what_was_started_from_outside() {
+fn preflight_detects_exec_processes() {
     let container = Container::start(1);
     let mounts = [workload::DATA.into()];
     let inspect = || preflight::inspect(container.init, &container.freezer(), &mounts).unwrap();
@@ -326,16 +331,16 @@ fn preflight_finds_what_was_started_from_outside() {
 }
 
 #[test]
-fn a_restore_without_a_mount_says_which() {
+fn restore_error_names_missing_mount() {
     let mut container = Container::start(1);
-    dump_away(&mut container);
+    dump_and_kill(&mut container);
     container.mounts_offered = false;
     let error = container.restore(&mut |_| Ok(())).unwrap_err();
     assert!(error.contains("/data"), "{error}");
 }
 
 /// Returns the writable private anonymous memory of all processes in the container.
-fn everything(container: &Container) -> Carried {
+fn all_anonymous_memory(container: &Container) -> ExcludedMemory {
     let pids = container.freezer().pids().expect("pids");
     pids.into_iter().map(|pid| (pid, anonymous(pid))).collect()
 }
@@ -343,10 +348,10 @@ fn everything(container: &Container) -> Carried {
 fn anonymous(pid: i32) -> Ranges {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps");
     let spans = maps.lines().filter_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
+        let fields: Vec<&str> = line.split_whitespace().collect();
         let anonymous =
-            words[1].starts_with("rw-p") && matches!(words.get(5), None | Some(&"[heap]" | &"[stack]"));
-        let (start, end) = words[0].split_once('-')?;
+            fields[1].starts_with("rw-p") && matches!(fields.get(5), None | Some(&"[heap]" | &"[stack]"));
+        let (start, end) = fields[0].split_once('-')?;
         let address = |text: &str| u64::from_str_radix(text, 16).expect("address");
         anonymous.then(|| Span { start: address(start), end: address(end) })
     });
@@ -354,32 +359,35 @@ fn anonymous(pid: i32) -> Ranges {
 }
 
 /// Dumps the container without the `carried` ranges, keeps it frozen, and returns the duration of the dump.
-fn without_memory(container: &Container, carried: Carried) -> Duration {
+fn dump_excluding(container: &Container, carried: ExcludedMemory) -> Duration {
     let (spec, withheld) = (container.dump_spec(), !carried.is_empty());
-    let hooks =
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(carried.clone()), held: &mut |_| Fate::Keep };
+    let hooks = DumpHooks {
+        ready: &mut || Ok(()),
+        frozen: &mut || Ok(carried.clone()),
+        held: &mut |_| PostDumpAction::Keep,
+    };
     let outcome = dump(&criu(), &spec, hooks).unwrap_or_else(|error| panic!("{}", chain(&error)));
-    let Outcome::Kept { phases } = outcome else { panic!("{outcome:?}") };
-    assert_eq!(phases.withheld, withheld);
+    let DumpOutcome::Kept { phases } = outcome else { panic!("{outcome:?}") };
+    assert_eq!(phases.memory_excluded, withheld);
     phases.dump
 }
 
 /// Reads the CRIU images whose file names start with `begin`.
-fn images(container: &Container, begin: &str) -> BTreeMap<OsString, Vec<u8>> {
+fn images(container: &Container, prefix: &str) -> BTreeMap<OsString, Vec<u8>> {
     let entries = fs::read_dir(container.images()).expect("images").flatten();
-    let wanted = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(begin));
+    let wanted = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     wanted.map(|entry| (entry.file_name(), fs::read(entry.path()).expect("image"))).collect()
 }
 
 #[test]
-fn images_have_no_memory_that_is_carried() {
+fn images_omit_excluded_memory() {
     for mib in env::var("DRAY_TEST_SIZES").as_deref().unwrap_or("16").split(' ') {
         let container = Container::start(mib.parse().expect("MiB"));
-        let everything = everything(&container);
+        let everything = all_anonymous_memory(&container);
         let mut mappings = Vec::new();
-        for carried in [Carried::new(), everything.clone(), Carried::new(), everything] {
+        for carried in [ExcludedMemory::new(), everything.clone(), ExcludedMemory::new(), everything] {
             let withheld = !carried.is_empty();
-            let time = without_memory(&container, carried);
+            let time = dump_excluding(&container, carried);
             let bytes: usize = images(&container, "pages-").values().map(Vec::len).sum();
             eprintln!("{mib} MiB, memory excluded {withheld}: {time:?}, {bytes} bytes");
             assert_eq!(withheld, bytes < 1 << 20);
@@ -395,20 +403,23 @@ fn images_have_no_memory_that_is_carried() {
 
 /// CRIU fails to write its images before it reaches the point where memory is excluded from the dump.
 #[test]
-fn a_dump_that_fails_before_memory_is_withheld_leaves_nothing() {
+fn dump_failure_before_memory_exclusion_cleans_up() {
     let container = Container::start(1);
     let spec = container.dump_spec();
     let mut carry = || {
         fs::remove_dir_all(&spec.images).expect("remove");
         fs::create_dir(&spec.images).expect("recreate the images directory");
-        Ok(everything(&container))
+        Ok(all_anonymous_memory(&container))
     };
-    let hooks =
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut carry, held: &mut |_| unreachable!("the dump fails first") };
+    let hooks = DumpHooks {
+        ready: &mut || Ok(()),
+        frozen: &mut carry,
+        held: &mut |_| unreachable!("the dump fails first"),
+    };
     let error = dump(&criu(), &spec, hooks).expect_err("the dump must fail");
-    assert!(matches!(error, DumpError::Criu { cause: SessionError::Failed { .. }, .. }), "{error:?}");
+    assert!(matches!(error, DumpError::Criu { cause: CriuSessionError::Failed { .. }, .. }), "{error:?}");
     assert!(!children(id()).into_iter().any(is_criu));
-    goes_on(&container);
+    assert_resumes(&container);
 }
 
 /// Whether `pid` is a CRIU dump or restore, judging by the process title that CRIU sets.

@@ -16,22 +16,22 @@ use std::os::unix::fs::FileExt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::dirty::{PageBatch, ProcessScan, Scan};
-use container_checkpoint::{Engine, PAGE_BYTES, Ranges, Span, Tracker, read_pages};
-use program::{Cgroup, Program, role, say};
+use container_checkpoint::dirty::{MemoryScan, PageBatch, ProcessScan};
+use container_checkpoint::{DirtyPageTracker, PAGE_BYTES, Ranges, Span, TrackingEngine, read_pages};
+use program::{Cgroup, TestProcess, print_line, role};
 
 /// Not a test: the entry point when this binary runs as the tracked process.
 #[test]
 fn program() {
     match role().as_deref() {
-        Some("mutate") => mutate::run(|| say("ready")),
-        Some("obey") => mutate::obey(|line| say(line)),
-        Some("move") => tables::obey(|line| say(line)),
-        Some("direct") => direct::read_again_and_again(|| say("ready")),
-        Some("direct-once") => direct::read_when_told(|| say("ready")),
-        Some("share") => sharing::run(|| say("ready")),
-        Some("sparse") => sharing::hold_sparse(|| say("ready")),
-        Some("blocked") => blocked::run(|| say("ready")),
+        Some("mutate") => mutate::run(|| print_line("ready")),
+        Some("obey") => mutate::run_commands(|line| print_line(line)),
+        Some("move") => tables::remap_on_command(|line| print_line(line)),
+        Some("direct") => direct::read_forever(|| print_line("ready")),
+        Some("direct-once") => direct::read_on_command(|| print_line("ready")),
+        Some("share") => sharing::run(|| print_line("ready")),
+        Some("sparse") => sharing::hold_sparse(|| print_line("ready")),
+        Some("blocked") => blocked::run(|| print_line("ready")),
         _ => {}
     }
 }
@@ -44,8 +44,8 @@ struct Target {
 }
 
 impl Target {
-    fn apply(&mut self, scan: &Scan, tracker: &mut Tracker, frozen: bool) {
-        for ended in &scan.ended {
+    fn apply(&mut self, scan: &MemoryScan, tracker: &mut DirtyPageTracker, frozen: bool) {
+        for ended in &scan.exited {
             self.processes.remove(ended);
         }
         for found in &scan.processes {
@@ -53,7 +53,7 @@ impl Target {
         }
     }
 
-    fn apply_process(&mut self, found: &ProcessScan, tracker: &mut Tracker, frozen: bool) {
+    fn apply_process(&mut self, found: &ProcessScan, tracker: &mut DirtyPageTracker, frozen: bool) {
         let pages = self.processes.entry(found.process).or_default();
         if found.fresh {
             pages.clear();
@@ -62,7 +62,7 @@ impl Target {
         found.dropped(&there).iter().for_each(|span| forget(pages, span));
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
-            tracker.sent(found.pid, batch);
+            tracker.record_sent(found.pid, batch);
             for (at, page) in (batch.address..).step_by(4096).zip(batch.bytes.chunks_exact(4096)) {
                 pages.insert(at, page.to_vec());
                 self.sent += 1;
@@ -74,22 +74,22 @@ impl Target {
                 assert_eq!(read.delivered.union(&read.zero).union(&read.unread), found.written);
                 assert!(!frozen || read.unread.is_empty(), "{:?}", read.unread);
                 read.zero.iter().chain(read.unread.iter()).for_each(|span| forget(pages, span));
-                tracker.sent_nothing(found.pid, &read.zero);
-                tracker.owe(found.pid, &read.unread);
+                tracker.record_zero(found.pid, &read.zero);
+                tracker.mark_dirty(found.pid, &read.unread);
             }
             Err(error) if frozen => panic!("{error}"),
-            Err(_) => tracker.owe(found.pid, &found.written),
+            Err(_) => tracker.mark_dirty(found.pid, &found.written),
         }
     }
 
     /// Asserts that the target's copy of every tracked mapping matches the process's memory, page by page.
-    fn is_right(&self, scan: &Scan) {
+    fn assert_matches(&self, scan: &MemoryScan) {
         let alive: Vec<u32> = scan.processes.iter().map(|found| found.process).collect();
         assert!(
             self.processes.keys().all(|process| alive.contains(process)),
             "{:?} {alive:?} {:?}",
             self.processes.keys(),
-            scan.ended
+            scan.exited
         );
         for found in &scan.processes {
             let memory = File::open(format!("/proc/{}/mem", found.pid)).expect("memory");
@@ -99,7 +99,7 @@ impl Target {
             for span in found.mappings.iter() {
                 for start in (span.start..span.end).step_by(1 << 20) {
                     let part = Span { start, end: span.end.min(start + (1 << 20)) };
-                    is_equal(&memory, part, pages, &mapped);
+                    assert_pages_equal(&memory, part, pages, &mapped);
                 }
             }
         }
@@ -130,7 +130,12 @@ fn untouched(at: u64, mapped: &[(Span, File, u64)]) -> Vec<u8> {
     page
 }
 
-fn is_equal(memory: &File, span: Span, pages: &BTreeMap<u64, Vec<u8>>, mapped: &[(Span, File, u64)]) {
+fn assert_pages_equal(
+    memory: &File,
+    span: Span,
+    pages: &BTreeMap<u64, Vec<u8>>,
+    mapped: &[(Span, File, u64)],
+) {
     let mut content = vec![0; usize::try_from(span.bytes()).expect("a size")];
     let is_whole = memory.read_exact_at(&mut content, span.start).is_ok();
     for (page, at) in content.chunks_exact_mut(4096).zip((span.start..).step_by(4096)) {
@@ -155,12 +160,12 @@ fn pages(of: &Ranges, start: u64) -> Vec<u64> {
 }
 
 #[test]
-fn only_what_was_written_is_reported_as_written() {
-    let mut program = Program::start("obey");
+fn reports_only_written_pages_as_dirty() {
+    let mut program = TestProcess::start("obey");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     let start: u64 = program.line().parse().expect("an address");
-    let mut tracker = Tracker::new(Engine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
     let first = tracker.scan().expect("scan").processes.remove(0);
     let all: Vec<u64> = (0..32).collect();
     assert_eq!(
@@ -180,32 +185,32 @@ fn only_what_was_written_is_reported_as_written() {
         ("drop 6", None, 32),
         ("read 6", None, 32),
     ] {
-        program.tell(order);
-        program.hears("done");
+        program.send_line(order);
+        program.expect_line("done");
         let found = tracker.scan().expect("scan").processes.remove(0);
         assert_eq!(pages(&found.written, start), Vec::from_iter(written), "{order}");
         assert_eq!((pages(&found.present, start).len(), found.fresh), (present, false), "{order}");
     }
-    tracker.owe(program.pid(), &Ranges::from_iter([Span::new(start, start + 1)]));
+    tracker.mark_dirty(program.pid(), &Ranges::from_iter([Span::new(start, start + 1)]));
     let found = tracker.scan().expect("scan").processes.remove(0);
     assert_eq!(pages(&found.written, start), [0]);
     drop(tracker);
-    program.tell("write 1");
-    program.hears("done");
+    program.send_line("write 1");
+    program.expect_line("done");
 }
 
 /// `mremap` moves whole page tables where it can. Here the destination previously held other pages.
 #[test]
-fn pages_that_were_moved_are_reported_as_written() {
-    let mut program = Program::start("move");
+fn reports_remapped_pages_as_dirty() {
+    let mut program = TestProcess::start("move");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     let start: u64 = program.line().parse().expect("an address");
-    let mut tracker = Tracker::new(Engine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
     tracker.scan().expect("scan");
     tracker.scan().expect("scan");
-    program.tell("move");
-    program.hears("done");
+    program.send_line("move");
+    program.expect_line("done");
     let all: Vec<u64> = (0..32).collect();
     for written in [all, Vec::new()] {
         let found = tracker.scan().expect("scan").processes.remove(0);
@@ -214,29 +219,29 @@ fn pages_that_were_moved_are_reported_as_written() {
 }
 
 #[test]
-fn what_a_target_has_is_what_the_memory_was_when_it_froze() {
-    follow(Engine::detect(), 40, "mutate");
+fn target_matches_frozen_memory() {
+    track_and_compare(TrackingEngine::detect(), 40, "mutate");
 }
 
 #[test]
-fn memory_that_a_device_writes_to_is_what_it_was_when_it_froze() {
-    follow(Engine::detect(), 40, "direct");
+fn target_matches_frozen_memory_with_direct_io() {
+    track_and_compare(TrackingEngine::detect(), 40, "direct");
 }
 
 /// Most of the processes that wrote to the shared memory have exited by the freeze, or never mapped it.
 #[test]
-fn shared_memory_is_what_it_was_when_it_froze() {
-    follow(Engine::detect(), 40, "share");
-    follow(Engine::None, 10, "share");
+fn target_matches_frozen_shared_memory() {
+    track_and_compare(TrackingEngine::detect(), 40, "share");
+    track_and_compare(TrackingEngine::None, 10, "share");
 }
 
 #[test]
 fn holes_in_shared_memory_cost_nothing() {
     let peak_kib = || procfs::process::Process::myself().and_then(|own| own.status()).expect("status").vmhwm;
-    let program = Program::start("sparse");
+    let program = TestProcess::start("sparse");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = Tracker::new(Engine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
     let before = peak_kib().expect("a peak");
     let scan = tracker.scan().expect("scan");
     Target::default().apply(&scan, &mut tracker, false);
@@ -247,40 +252,40 @@ fn holes_in_shared_memory_cost_nothing() {
 
 /// With direct I/O, a device may write to a page long after the kernel marked it dirty.
 #[test]
-fn what_was_read_past_the_page_cache_is_reported_for_a_while() {
-    const WHILE: Duration = Duration::from_secs(2);
+fn direct_io_pages_stay_dirty_for_a_while() {
+    const RECHECK_PERIOD: Duration = Duration::from_secs(2);
     /// Size of the read. Smaller writes don't count, because stopping the process may dirty its stack.
     const READ_BYTES: u64 = 32 * 4096;
-    let mut program = Program::start("direct-once");
+    let mut program = TestProcess::start("direct-once");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = Tracker::new(Engine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
     let mut scan = || {
-        let began = Instant::now();
+        let started = Instant::now();
         let found = tracker.scan().expect("scan").processes.remove(0);
-        (found.written.bytes() >= READ_BYTES, began.elapsed())
+        (found.written.bytes() >= READ_BYTES, started.elapsed())
     };
     let (_, first) = scan();
-    assert!(first >= WHILE, "the first scan must wait for in-flight reads");
-    program.tell("read");
+    assert!(first >= RECHECK_PERIOD, "the first scan must wait for in-flight reads");
+    program.send_line("read");
     let written = Instant::now();
     while !scan().0 {}
     let mut last = Instant::now();
     while scan().0 {
         last = Instant::now();
-        assert!(written.elapsed() < 10 * WHILE, "the pages are never reported as clean");
+        assert!(written.elapsed() < 10 * RECHECK_PERIOD, "the pages are never reported as clean");
     }
-    assert!(last - written >= WHILE, "{:?}", last - written);
+    assert!(last - written >= RECHECK_PERIOD, "{:?}", last - written);
 }
 
 /// A soft-dirty scan stops all threads and must resume them, whether or not the kernel supports soft-dirty
 /// bits.
 #[test]
-fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
-    let program = Program::start("mutate");
+fn soft_dirty_scan_resumes_all_threads() {
+    let program = TestProcess::start("mutate");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = Tracker::new(Engine::SoftDirty, cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(TrackingEngine::SoftDirty, cgroup.0.clone());
     for _ in 0..20 {
         tracker.scan().expect("scan");
         thread::sleep(Duration::from_millis(2));
@@ -309,34 +314,34 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
 
 /// The wait must be short, because all other threads stay stopped during it.
 #[test]
-fn a_thread_that_does_not_stop_is_waited_for_only_for_a_moment() {
-    let program = Program::start("blocked");
+fn unstoppable_thread_delays_scan_only_briefly() {
+    let program = TestProcess::start("blocked");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = Tracker::new(Engine::SoftDirty, cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(TrackingEngine::SoftDirty, cgroup.0.clone());
     tracker.scan().expect("scan");
     let scan = || {
-        let began = Instant::now();
+        let started = Instant::now();
         let found = tracker.scan().expect("scan");
         assert!(found.processes.iter().any(|found| found.pid == program.pid()));
-        began.elapsed()
+        started.elapsed()
     };
     let took = std::iter::repeat_with(scan).take(5).min().expect("five scans");
     assert!(took < Duration::from_millis(180), "{took:?}");
 }
 
 #[test]
-fn without_an_engine_everything_is_written() {
-    follow(Engine::None, 10, "mutate");
+fn target_matches_without_dirty_tracking() {
+    track_and_compare(TrackingEngine::None, 10, "mutate");
 }
 
 /// Scans a process running `role` for several rounds, and compares the target's copy with its memory at every
 /// freeze.
-fn follow(engine: Engine, rounds: u32, role: &str) {
-    let program = Program::start(role);
+fn track_and_compare(engine: TrackingEngine, rounds: u32, role: &str) {
+    let program = TestProcess::start(role);
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = Tracker::new(engine, cgroup.0.clone()).with_files();
+    let mut tracker = DirtyPageTracker::new(engine, cgroup.0.clone()).with_files();
     let mut target = Target::default();
     let mut last = 0;
     for round in 0..rounds {
@@ -346,12 +351,12 @@ fn follow(engine: Engine, rounds: u32, role: &str) {
         }
         if round % 3 == 0 {
             // Simulate an abandoned freeze attempt, whose scan is never completed.
-            tracker.look().expect("partial scan");
+            tracker.scan_dirty_bits().expect("partial scan");
         }
         let scan = tracker.scan().expect("scan");
         target.apply(&scan, &mut tracker, frozen);
         if frozen {
-            target.is_right(&scan);
+            target.assert_matches(&scan);
             last = scan.processes.len();
             eprintln!("round {round}: {last} processes, {} pages sent", target.sent);
             cgroup.0.thaw().expect("thaw");
@@ -359,7 +364,8 @@ fn follow(engine: Engine, rounds: u32, role: &str) {
         thread::sleep(Duration::from_millis(3));
     }
     eprintln!("{} pages sent, {last} processes at the last freeze", target.sent);
-    let state =
-        procfs::process::Process::new(program.pid()).and_then(|process| process.stat()).expect("process state");
+    let state = procfs::process::Process::new(program.pid())
+        .and_then(|process| process.stat())
+        .expect("process state");
     assert!(state.state != 'Z' || state.num_threads > 1, "the tracked process died, so nothing was compared");
 }

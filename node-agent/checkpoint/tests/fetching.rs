@@ -3,8 +3,8 @@
 #![expect(unsafe_code, reason = "the test subject calls mmap, mremap and mprotect directly")]
 
 mod memory;
-mod robbed;
-mod victim;
+mod scenarios;
+mod subject;
 
 use std::collections::BTreeMap;
 use std::env;
@@ -13,59 +13,59 @@ use std::os::fd::OwnedFd;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use container_checkpoint::pager::supply::{Line, SUPPLY_BYTES_MAX, Supply, Want};
-use container_checkpoint::pager::{Pager, Report};
-use container_checkpoint::{PAGE_BYTES, Ranges, Span, Store};
+use container_checkpoint::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
+use container_checkpoint::pager::{Pager, PagerReport};
+use container_checkpoint::{PAGE_BYTES, PageStore, Ranges, Span};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, setsockopt, socketpair, sockopt};
-use robbed::{Victim, have_descriptors, next, wait_for};
+use subject::{Subject, limit_descriptors, next, wait_for};
 
 /// Not a test: the entry point when this binary runs as the test subject.
 #[test]
-fn victim() {
-    if let Ok(scenario) = env::var(victim::SCENARIO) {
-        victim::run(&scenario);
+fn subject_main() {
+    if let Ok(scenario) = env::var(scenarios::SCENARIO) {
+        scenarios::run(&scenario);
     }
 }
 
 /// The pages that remain on the source, by PID and address.
-type Source = BTreeMap<u32, BTreeMap<u64, Vec<u8>>>;
+type SourcePages = BTreeMap<u32, BTreeMap<u64, Vec<u8>>>;
 
 /// Starts a test subject and removes its memory. Returns it with a page store holding half of the pages, and
 /// the other half.
-fn halved(scenario: &str) -> (Victim, Store, Source) {
-    let victim = Victim::start(scenario);
+fn start_with_half_missing(scenario: &str) -> (Subject, PageStore, SourcePages) {
+    let subject = Subject::start(scenario);
     let contents = |pid: &i32| (pid.cast_unsigned(), memory::contents(*pid));
-    let mut source: Source = victim.pids.iter().map(contents).collect();
-    let mut store = victim.rob();
+    let mut source: SourcePages = subject.pids.iter().map(contents).collect();
+    let mut store = subject.take_memory();
     for (process, pages) in &mut source {
         // Keep alternating runs of seven pages on the source.
         pages.retain(|page, _| page / PAGE_BYTES / 7 % 2 == 1);
         let missing: Ranges =
             pages.keys().map(|page| Span { start: *page, end: page + PAGE_BYTES }).collect();
-        store.miss(*process, &missing).expect("mark pages as missing");
+        store.mark_missing(*process, &missing).expect("mark pages as missing");
     }
-    (victim, store, source)
+    (subject, store, source)
 }
 
-fn connect(pager: &Pager) -> Line {
+fn connect(pager: &Pager) -> PagerConnection {
     connect_by(pager, |_| ())
 }
 
-fn connect_by(pager: &Pager, prepare: impl FnOnce(&OwnedFd)) -> Line {
+fn connect_by(pager: &Pager, prepare: impl FnOnce(&OwnedFd)) -> PagerConnection {
     let flags = SockFlag::SOCK_CLOEXEC;
     let (theirs, ours): (OwnedFd, OwnedFd) =
         socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags).expect("socketpair");
     prepare(&theirs);
     pager.connect(theirs).expect("connect");
-    Line::new(ours)
+    PagerConnection::new(ours)
 }
 
 /// Serves up to `times` page requests on a new thread, which returns the number of urgent requests.
-fn bring(line: Line, source: Source, times: usize) -> JoinHandle<usize> {
+fn serve_pages(line: PagerConnection, source: SourcePages, times: usize) -> JoinHandle<usize> {
     thread::spawn(move || {
         let mut urgent = 0;
         for _ in 0..times {
-            let Some(want) = patiently(|| line.wanted()) else { break };
+            let Some(want) = retry_would_block(|| line.recv_request()) else { break };
             urgent += usize::from(want.urgent);
             answer(&line, &source, want);
         }
@@ -73,16 +73,16 @@ fn bring(line: Line, source: Source, times: usize) -> JoinHandle<usize> {
     })
 }
 
-fn answer(line: &Line, source: &Source, Want { process, pages, .. }: Want) {
+fn answer(line: &PagerConnection, source: &SourcePages, PageRequest { process, pages, .. }: PageRequest) {
     let all: Vec<u8> =
         (pages.start..pages.end).step_by(4096).flat_map(|page| source[&process][&page].clone()).collect();
     for (address, bytes) in (pages.start..).step_by(SUPPLY_BYTES_MAX).zip(all.chunks(SUPPLY_BYTES_MAX)) {
         let supply = if bytes.iter().all(|byte| *byte == 0) {
-            Supply::Zero { process, pages: Span { start: address, end: address + bytes.len() as u64 } }
+            PageResponse::Zero { process, pages: Span { start: address, end: address + bytes.len() as u64 } }
         } else {
-            Supply::Pages { process, address, bytes }
+            PageResponse::Pages { process, address, bytes }
         };
-        patiently(|| match line.supply(supply) {
+        retry_would_block(|| match line.send_response(supply) {
             // The pager disconnects when it has all pages or gets a new connection.
             Err(cause)
                 if matches!(cause.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) =>
@@ -94,7 +94,7 @@ fn answer(line: &Line, source: &Source, Want { process, pages, .. }: Want) {
     }
 }
 
-fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
+fn retry_would_block<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
     wait_for("the pager connection", || match attempt() {
         Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => None,
         done => Some(done.expect("a working connection")),
@@ -103,66 +103,68 @@ fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
 
 /// Starts a pager, breaks its first connection after one request, and waits until it is ready on a second
 /// one.
-fn attached(victim: &Victim, store: Store, source: &Source) -> (Pager, JoinHandle<usize>) {
-    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    bring(connect(&pager), source.clone(), 1).join().expect("page server thread");
-    let bringing = bring(connect(&pager), source.clone(), usize::MAX);
-    assert_eq!(next(&mut pager), Report::Ready);
-    (pager, bringing)
+fn attached(subject: &Subject, store: PageStore, source: &SourcePages) -> (Pager, JoinHandle<usize>) {
+    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    serve_pages(connect(&pager), source.clone(), 1).join().expect("page server thread");
+    let server = serve_pages(connect(&pager), source.clone(), usize::MAX);
+    assert_eq!(next(&mut pager), PagerReport::Ready);
+    (pager, server)
 }
 
 /// Runs a scenario to completion, with a second agent connection replacing the first one midway.
-fn fetched(scenario: &str) {
-    let (mut victim, store, source) = halved(scenario);
-    let (mut pager, first) = attached(&victim, store, &source);
-    victim.go();
-    let second = bring(connect(&pager), source, usize::MAX);
-    victim.ends_well();
-    let Report::Filled { pages, .. } = next(&mut pager) else { panic!("the pager did not fill all pages") };
+fn run_postcopy(scenario: &str) {
+    let (mut subject, store, source) = start_with_half_missing(scenario);
+    let (mut pager, first) = attached(&subject, store, &source);
+    subject.go();
+    let second = serve_pages(connect(&pager), source, usize::MAX);
+    subject.assert_success();
+    let PagerReport::Filled { pages, .. } = next(&mut pager) else {
+        panic!("the pager did not fill all pages")
+    };
     let urgent = first.join().expect("page server thread") + second.join().expect("page server thread");
     eprintln!("{scenario}: {pages} pages, {urgent} urgent requests");
 }
 
 #[test]
-fn memory_that_many_threads_touch() {
-    fetched("touch");
+fn fills_pages_for_many_threads() {
+    run_postcopy("touch");
 }
 
 #[test]
-fn a_process_that_forks_meanwhile() {
-    fetched("fork");
+fn fills_pages_across_fork() {
+    run_postcopy("fork");
 }
 
 #[test]
-fn memory_that_moves_and_goes_meanwhile() {
-    fetched("change");
+fn fills_pages_across_remap_and_unmap() {
+    run_postcopy("change");
 }
 
 #[test]
-fn threads_that_all_move_their_memory_at_once() {
-    fetched("race");
+fn fills_pages_across_concurrent_remaps() {
+    run_postcopy("race");
 }
 
 #[test]
-fn the_kernel_touches_missing_memory() {
-    fetched("calls");
+fn fills_pages_for_syscalls() {
+    run_postcopy("calls");
 }
 
 #[test]
-fn several_processes() {
-    fetched("processes");
+fn fills_pages_for_multiple_processes() {
+    run_postcopy("processes");
 }
 
 /// Many threads fault at once, but the socket buffer holds only a few requests.
 #[test]
-fn a_line_that_is_full_is_no_broken_line() {
-    let (mut victim, store, source) = halved("threads");
-    let (mut pager, first) = attached(&victim, store, &source);
+fn full_socket_buffer_does_not_disconnect() {
+    let (mut subject, store, source) = start_with_half_missing("threads");
+    let (mut pager, first) = attached(&subject, store, &source);
     let narrow = connect_by(&pager, |line| setsockopt(line, sockopt::SndBuf, &1).expect("a small buffer"));
-    victim.go();
-    let second = bring(narrow, source, usize::MAX);
-    victim.ends_well();
-    assert!(matches!(next(&mut pager), Report::Filled { .. }));
+    subject.go();
+    let second = serve_pages(narrow, source, usize::MAX);
+    subject.assert_success();
+    assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
     let urgent = first.join().expect("page server thread") + second.join().expect("page server thread");
     assert!(urgent > 0, "expected at least one urgent request");
 }
@@ -170,75 +172,79 @@ fn a_line_that_is_full_is_no_broken_line() {
 /// No child is ever completely filled, so each would keep its userfaultfd open unless the pager detects its
 /// exit.
 #[test]
-fn a_process_whose_many_children_end_at_once() {
-    let (mut victim, store, source) = halved("ended");
-    have_descriptors(64);
-    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
+fn exited_children_release_their_descriptors() {
+    let (mut subject, store, source) = start_with_half_missing("ended");
+    limit_descriptors(64);
+    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     let line = connect(&pager);
-    let bringing = thread::spawn(move || {
-        while let Some(want) = patiently(|| line.wanted()) {
+    let server = thread::spawn(move || {
+        while let Some(want) = retry_would_block(|| line.recv_request()) {
             if want.urgent {
                 answer(&line, &source, want);
             }
         }
     });
-    assert_eq!(next(&mut pager), Report::Ready);
-    victim.go();
-    victim.ends_well();
-    assert!(matches!(next(&mut pager), Report::Filled { .. }));
-    bringing.join().expect("page server thread");
+    assert_eq!(next(&mut pager), PagerReport::Ready);
+    subject.go();
+    subject.assert_success();
+    assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
+    server.join().expect("page server thread");
 }
 
 #[test]
-fn who_needs_what_nobody_brings_waits() {
-    let (mut victim, store, source) = halved("touch");
-    let (mut pager, _bringing) = attached(&victim, store, &source);
+fn threads_block_until_pages_arrive() {
+    let (mut subject, store, source) = start_with_half_missing("touch");
+    let (mut pager, _bringing) = attached(&subject, store, &source);
     let line = connect(&pager);
-    victim.go();
-    wait_for("an urgent request", || line.wanted().ok().flatten().filter(|want| want.urgent));
-    assert_eq!((victim.child.try_wait().expect("wait"), pager.report()), (None, None));
+    subject.go();
+    wait_for("an urgent request", || line.recv_request().ok().flatten().filter(|want| want.urgent));
+    assert_eq!((subject.child.try_wait().expect("wait"), pager.report()), (None, None));
 }
 
 #[test]
-fn memory_that_is_lost_is_never_zeros() {
-    let (mut victim, store, source) = halved("touch");
-    let (mut pager, _bringing) = attached(&victim, store, &source);
+fn lost_memory_never_reads_as_zeros() {
+    let (mut subject, store, source) = start_with_half_missing("touch");
+    let (mut pager, _bringing) = attached(&subject, store, &source);
     let line = connect(&pager);
-    victim.go();
-    patiently(|| line.supply(Supply::Lost { reason: "node-1 is lost" }));
-    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
+    subject.go();
+    retry_would_block(|| line.send_response(PageResponse::Lost { reason: "node-1 is lost" }));
+    let PagerReport::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
     assert_eq!(message, "the container's memory is lost: node-1 is lost");
     thread::sleep(Duration::from_millis(200));
-    assert_eq!(victim.child.try_wait().expect("wait"), None, "the process must stay blocked on the lost pages");
+    assert_eq!(
+        subject.child.try_wait().expect("wait"),
+        None,
+        "the process must stay blocked on the lost pages"
+    );
 }
 
 #[test]
-fn a_pager_does_not_outlive_those_who_wait() {
-    let (mut victim, store, source) = halved("touch");
-    let (mut pager, _bringing) = attached(&victim, store, &source);
+fn pager_exits_when_processes_are_killed() {
+    let (mut subject, store, source) = start_with_half_missing("touch");
+    let (mut pager, _bringing) = attached(&subject, store, &source);
     let _silent = connect(&pager);
-    victim.go();
-    victim.child.kill().expect("kill");
-    victim.child.wait().expect("wait");
-    assert!(matches!(next(&mut pager), Report::Filled { .. }));
+    subject.go();
+    subject.child.kill().expect("kill");
+    subject.child.wait().expect("wait");
+    assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
 }
 
 /// Runs a scenario in which every other page of a large mapping is missing and never arrives. Returns the
 /// pager's final report and its peak RSS in MiB.
-fn with_scattered_pages(scenario: &str) -> (Report, i64) {
+fn with_scattered_pages(scenario: &str) -> (PagerReport, i64) {
     use nix::sys::resource::{UsageWho, getrusage};
-    let mut victim = Victim::start(scenario);
-    let mut store = victim.rob();
+    let mut subject = Subject::start(scenario);
+    let mut store = subject.take_memory();
     let maps =
-        procfs::process::Process::new(victim.pids[0]).and_then(|process| process.maps()).expect("maps");
-    let is_large = |(start, end): &(u64, u64)| end - start >= victim::UNTOUCHED_BYTES as u64;
+        procfs::process::Process::new(subject.pids[0]).and_then(|process| process.maps()).expect("maps");
+    let is_large = |(start, end): &(u64, u64)| end - start >= scenarios::UNTOUCHED_BYTES as u64;
     let (start, end) = maps.iter().map(|map| map.address).find(is_large).expect("a large mapping");
     // The kernel may have merged the mapping with its neighbors.
     let pages = (start + (8 << 20)..end - (8 << 20)).step_by(2 * 4096).map(|page| Span::new(page, page + 1));
-    store.miss(victim.pids[0].cast_unsigned(), &pages.collect()).expect("mark pages as missing");
-    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    assert_eq!(next(&mut pager), Report::Ready);
-    victim.go();
+    store.mark_missing(subject.pids[0].cast_unsigned(), &pages.collect()).expect("mark pages as missing");
+    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    assert_eq!(next(&mut pager), PagerReport::Ready);
+    subject.go();
     let report = next(&mut pager);
     drop(pager);
     (report, getrusage(UsageWho::RUSAGE_CHILDREN).expect("usage").max_rss() >> 10)
@@ -248,12 +254,15 @@ fn with_scattered_pages(scenario: &str) -> (Report, i64) {
 fn forks_share_the_list_of_missing_pages() {
     let (report, peak_mib) = with_scattered_pages("idle children");
     eprintln!("the pager's peak RSS was {peak_mib} MiB");
-    assert!(matches!(report, Report::Filled { .. }) && (1..64).contains(&peak_mib), "{report:?}");
+    assert!(matches!(report, PagerReport::Filled { .. }) && (1..64).contains(&peak_mib), "{report:?}");
 }
 
 #[test]
-fn a_pager_gives_up_before_it_takes_the_memory_of_the_node() {
+fn pager_fails_when_over_its_memory_budget() {
     let (report, peak_mib) = with_scattered_pages("busy children");
-    assert!(matches!(&report, Report::Failed { message } if message.contains("too often")), "{report:?}");
+    assert!(
+        matches!(&report, PagerReport::Failed { message } if message.contains("too often")),
+        "{report:?}"
+    );
     assert!(peak_mib < 512, "{peak_mib} MiB");
 }

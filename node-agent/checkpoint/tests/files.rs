@@ -11,7 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use container_checkpoint::files::{SendError, Source, State, Summary, Target};
+use container_checkpoint::files::{FileRoundStats, TreeReceiver, TreeSendError, TreeSender, TreeState};
 use proptest::prelude::*;
 use rustix::fs::{CWD, FileType, Mode, OFlags, XattrFlags, lsetxattr, makedev, mkdirat, mknodat, openat};
 use rustix::io::Errno;
@@ -25,21 +25,21 @@ fn set_attribute(path: &Path, name: &str, value: &[u8]) {
     lsetxattr(path, name, value, XattrFlags::empty()).unwrap();
 }
 
-fn age(path: &Path, seconds: u64) {
+fn set_mtime(path: &Path, seconds: u64) {
     let time = SystemTime::UNIX_EPOCH + Duration::new(seconds, 123_456_789);
     File::open(path).unwrap().set_modified(time).unwrap();
 }
 
-fn send_all(tree: &Path, out: impl Write) -> Result<Summary, SendError> {
-    Source::open(tree).unwrap().send(out, State::Frozen, &[])
+fn send_all(tree: &Path, out: impl Write) -> Result<FileRoundStats, TreeSendError> {
+    TreeSender::open(tree).unwrap().send(out, TreeState::Frozen, &[])
 }
 
 /// Transfers a tree in one round, and asserts that the copy is identical.
-fn through(tree: &Path) -> (TempDir, Summary) {
+fn round_trip(tree: &Path) -> (TempDir, FileRoundStats) {
     let mut stream = Vec::new();
     let sent = send_all(tree, &mut stream).unwrap();
     let copy = TempDir::new().unwrap();
-    let arrived = Target::open(copy.path()).unwrap().apply(stream.as_slice()).unwrap();
+    let arrived = TreeReceiver::open(copy.path()).unwrap().apply(stream.as_slice()).unwrap();
     assert_eq!(sent, arrived);
     assert_eq!(sent.stream_bytes, stream.len() as u64);
     assert_same(copy.path(), tree);
@@ -50,7 +50,7 @@ fn through(tree: &Path) -> (TempDir, Summary) {
 }
 
 #[test]
-fn an_overlay_upper_directory_keeps_all_that_an_overlay_needs() {
+fn preserves_overlay_upper_directory() {
     let tree = TempDir::new().unwrap();
     let at = |name: &str| tree.path().join(name);
     fs::create_dir_all(at("opaque/deep/er")).unwrap();
@@ -60,17 +60,17 @@ fn an_overlay_upper_directory_keeps_all_that_an_overlay_needs() {
     fs::write(at("opaque/file"), b"content").unwrap();
     fs::set_permissions(at("opaque/file"), Permissions::from_mode(0o6755)).unwrap();
     lchown(at("opaque/deep"), Some(1000), Some(65535)).unwrap();
-    age(&at("opaque/file"), 1_000_000);
-    age(&at("opaque/deep/er"), 2_000_000);
-    age(&at("opaque/deep"), 3_000_000);
-    age(tree.path(), 4_000_000);
+    set_mtime(&at("opaque/file"), 1_000_000);
+    set_mtime(&at("opaque/deep/er"), 2_000_000);
+    set_mtime(&at("opaque/deep"), 3_000_000);
+    set_mtime(tree.path(), 4_000_000);
     fs::set_permissions(tree.path(), Permissions::from_mode(0o1777)).unwrap();
-    let (_copy, summary) = through(tree.path());
+    let (_copy, summary) = round_trip(tree.path());
     assert_eq!(summary.entries, 6);
 }
 
 #[test]
-fn every_kind_of_file_is_kept() {
+fn preserves_all_file_types() {
     let tree = TempDir::new().unwrap();
     let at = |name: &str| tree.path().join(name);
     let all = Mode::from_bits_truncate(0o640);
@@ -85,11 +85,11 @@ fn every_kind_of_file_is_kept() {
     set_attribute(&at("capable"), "security.capability", b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
     set_attribute(&at("capable"), "user.comment", b"\0\xff");
     fs::write(at("name \u{1F980}\n\\"), b"odd").unwrap();
-    through(tree.path());
+    round_trip(tree.path());
 }
 
 #[test]
-fn hard_links_stay_one_file() {
+fn preserves_hard_links() {
     let tree = TempDir::new().unwrap();
     let at = |name: &str| tree.path().join(name);
     fs::create_dir(at("dir")).unwrap();
@@ -98,19 +98,19 @@ fn hard_links_stay_one_file() {
     fs::hard_link(at("two"), at("dir/three")).unwrap();
     symlink("x", at("link")).unwrap();
     fs::hard_link(at("link"), at("dir/same-link")).unwrap();
-    let (copy, summary) = through(tree.path());
+    let (copy, summary) = round_trip(tree.path());
     assert_eq!(summary.data_bytes, 300_000);
     assert_eq!(fs::metadata(copy.path().join("two")).unwrap().nlink(), 3);
 }
 
 #[test]
-fn holes_stay_holes() {
+fn preserves_holes() {
     let tree = TempDir::new().unwrap();
     let file = File::create(tree.path().join("sparse")).unwrap();
     file.set_len(64 << 20).unwrap();
     file.write_all_at(&[1; 5000], 20 << 20).unwrap();
     file.write_all_at(&[2; 5000], 40 << 20).unwrap();
-    let (copy, summary) = through(tree.path());
+    let (copy, summary) = round_trip(tree.path());
     assert!(summary.data_bytes < 100_000, "{summary:?}");
     let used = fs::metadata(copy.path().join("sparse")).unwrap().blocks() * 512;
     assert!(used < 1 << 20, "{used}");
@@ -135,17 +135,17 @@ impl Drop for Mounted {
 }
 
 #[test]
-fn another_file_system_in_the_tree_is_refused() {
+fn rejects_nested_mount() {
     let tree = TempDir::new().unwrap();
     let _mounted = Mounted::at(tree.path().join("mounted"));
     let error = send_all(tree.path(), std::io::sink());
-    assert!(matches!(error, Err(SendError::OtherFileSystem { path }) if path == Path::new("mounted")));
+    assert!(matches!(error, Err(TreeSendError::OtherFileSystem { path }) if path == Path::new("mounted")));
 }
 
 /// A container controls its root and the symlinks in it, but must not be able to redirect the transfer to
 /// host files.
 #[test]
-fn a_containers_tmpfs_is_found_only_where_it_is_mounted() {
+fn open_tmpfs_cannot_escape_container() {
     let home = TempDir::new().unwrap();
     let (container, machine) = (home.path().join("container"), home.path().join("machine"));
     let _mounted = Mounted::at(container.join("dev/shm"));
@@ -158,32 +158,32 @@ fn a_containers_tmpfs_is_found_only_where_it_is_mounted() {
         symlink(&link, container.join(jail).join("dev/shm")).unwrap();
     }
     symlink(&machine, container.join("outside")).unwrap();
-    let open = |root: &str, path: &str| Source::open_tmpfs(&container.join(root), Path::new(path));
+    let open = |root: &str, path: &str| TreeSender::open_tmpfs(&container.join(root), Path::new(path));
     assert_eq!(open("", "/dev/shm").unwrap().pending().unwrap().entries, 2);
-    assert!(matches!(open("plain", "/dev/shm"), Err(SendError::NotMounted { .. })));
+    assert!(matches!(open("plain", "/dev/shm"), Err(TreeSendError::NotMounted { .. })));
     for (root, path) in [("absolute", "/dev/shm"), ("relative", "/dev/shm"), ("", "/outside")] {
         let refused = open(root, path);
-        assert!(matches!(refused, Err(SendError::Read { cause: Errno::LOOP, .. })), "{refused:?}");
+        assert!(matches!(refused, Err(TreeSendError::Read { cause: Errno::LOOP, .. })), "{refused:?}");
     }
 }
 
 /// The total size of three such files overflows a `u64`.
 #[test]
-fn holes_can_be_of_any_length() {
+fn handles_maximum_size_sparse_files() {
     let tree = TempDir::new().unwrap();
     let mounted = Mounted::at(tree.path().join("mounted"));
     for name in ["a", "b", "c"] {
         File::create(mounted.0.join(name)).unwrap().set_len(i64::MAX.unsigned_abs()).unwrap();
     }
-    let mut source = Source::open(&mounted.0).unwrap();
+    let mut source = TreeSender::open(&mounted.0).unwrap();
     assert_eq!(source.pending().unwrap().send_bytes, u64::MAX);
-    let sent = source.send(std::io::sink(), State::Frozen, &[]).unwrap();
-    assert_eq!((sent.entries, sent.data_bytes, source.reading().bytes), (4, 0, u64::MAX));
+    let sent = source.send(std::io::sink(), TreeState::Frozen, &[]).unwrap();
+    assert_eq!((sent.entries, sent.data_bytes, source.read_stats().bytes), (4, 0, u64::MAX));
 }
 
 /// Empty files cost a container almost nothing, but each path would cost the agent 4 KiB of memory.
 #[test]
-fn paths_that_would_fill_the_memory_are_refused() {
+fn rejects_tree_over_path_size_limit() {
     let tree = TempDir::new().unwrap();
     let mounted = Mounted::at(tree.path().join("mounted"));
     let (long, all) = ("x".repeat(255), Mode::from_bits_truncate(0o700));
@@ -196,27 +196,27 @@ fn paths_that_would_fill_the_memory_are_refused() {
         mknodat(&directory, number.to_string(), FileType::RegularFile, all, 0).unwrap();
     }
     drop(directory);
-    let refused = Source::open(&mounted.0).unwrap().pending();
-    assert!(matches!(refused, Err(SendError::TooMany)), "{refused:?}");
+    let refused = TreeSender::open(&mounted.0).unwrap().pending();
+    assert!(matches!(refused, Err(TreeSendError::TooMany)), "{refused:?}");
 }
 
 #[test]
-fn more_attributes_than_a_record_holds_are_refused() {
+fn rejects_oversized_extended_attributes() {
     let tree = TempDir::new().unwrap();
     let mounted = Mounted::at(tree.path().join("mounted"));
     fs::write(mounted.0.join("file"), b"").unwrap();
     for number in 0..40 {
         set_attribute(&mounted.0.join("file"), &format!("trusted.{number}"), &[1; 1 << 16]);
     }
-    let refused = Source::open(&mounted.0).unwrap().send(std::io::sink(), State::Live, &[]);
+    let refused = TreeSender::open(&mounted.0).unwrap().send(std::io::sink(), TreeState::Live, &[]);
     assert!(
-        matches!(&refused, Err(SendError::Attributes { path }) if path == Path::new("file")),
+        matches!(&refused, Err(TreeSendError::Attributes { path }) if path == Path::new("file")),
         "{refused:?}"
     );
 }
 
 #[test]
-fn a_failing_stream_is_an_error() {
+fn write_failure_is_reported() {
     let tree = TempDir::new().unwrap();
     fs::write(tree.path().join("file"), vec![0xab; 1 << 20]).unwrap();
     assert!(send_all(tree.path(), [0; 1000].as_mut_slice()).is_err());
@@ -240,7 +240,7 @@ fn leaf() -> impl Strategy<Value = Leaf> {
         .prop_map(|(path, length, mode, owner, seconds)| Leaf { path, length, mode, owner, seconds })
 }
 
-fn plant(root: &Path, leaf: &Leaf) {
+fn create_leaf(root: &Path, leaf: &Leaf) {
     let path = leaf.path.iter().fold(root.to_owned(), |path, part| path.join(part.to_string()));
     // Another leaf may have put a file where this one needs a directory.
     if fs::create_dir_all(path.parent().unwrap()).is_err() || path.exists() {
@@ -252,16 +252,16 @@ fn plant(root: &Path, leaf: &Leaf) {
     }
     lchown(&path, Some(leaf.owner), Some(leaf.owner / 2)).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(leaf.mode)).unwrap();
-    age(&path, leaf.seconds);
+    set_mtime(&path, leaf.seconds);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
-    fn random_trees_come_out_the_same(leaves in prop::collection::vec(leaf(), 0..20)) {
+    fn random_trees_round_trip(leaves in prop::collection::vec(leaf(), 0..20)) {
         let tree = TempDir::new().unwrap();
-        leaves.iter().for_each(|leaf| plant(tree.path(), leaf));
-        through(tree.path());
+        leaves.iter().for_each(|leaf| create_leaf(tree.path(), leaf));
+        round_trip(tree.path());
     }
 }

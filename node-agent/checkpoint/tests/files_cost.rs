@@ -9,7 +9,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{Source, State, Summary, Target, sync};
+use container_checkpoint::files::{FileRoundStats, TreeReceiver, TreeSender, TreeState, sync};
 use nix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
@@ -19,29 +19,29 @@ fn now() -> Duration {
 }
 
 struct Pair {
-    source: Source,
-    target: Target,
+    source: TreeSender,
+    target: TreeReceiver,
     copy: TempDir,
 }
 
 impl Pair {
     fn of(tree: &Path) -> Self {
         let copy = TempDir::new_in(tree.parent().unwrap()).unwrap();
-        let (source, target) = (Source::open(tree).unwrap(), Target::open(copy.path()).unwrap());
+        let (source, target) = (TreeSender::open(tree).unwrap(), TreeReceiver::open(copy.path()).unwrap());
         Self { source, target, copy }
     }
 
     /// Sends one round into a memory buffer, applies it, and prints the CPU time of each step.
-    fn round(&mut self, name: &str, state: State) -> Summary {
+    fn round(&mut self, name: &str, state: TreeState) -> FileRoundStats {
         let mut stream = Vec::new();
-        let began = now();
+        let started = now();
         let pending = self.source.pending().unwrap();
-        let looked = now();
+        let scanned = now();
         let sent = self.source.send(&mut stream, state, &[]).unwrap();
         let done = now();
         self.target.apply(stream.as_slice()).unwrap();
-        let [look, send, apply] = [looked - began, done - looked, now() - done];
-        let Summary { entries, stream_bytes, .. } = sent;
+        let [look, send, apply] = [scanned - started, done - scanned, now() - done];
+        let FileRoundStats { entries, stream_bytes, .. } = sent;
         let expected = pending.send_bytes;
         println!(
             "{name:24} look {look:>8.1?} send {send:>8.1?} apply {apply:>8.1?} \
@@ -51,13 +51,13 @@ impl Pair {
     }
 
     fn sync(&self) {
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         sync(self.copy.path()).unwrap();
-        println!("{:24} {:.1?} wall time", "sync", began.elapsed());
+        println!("{:24} {:.1?} wall time", "sync", started.elapsed());
     }
 }
 
-fn filled(path: &Path, files: usize, bytes: usize) {
+fn create_files(path: &Path, files: usize, bytes: usize) {
     let mut data = vec![0x5a; bytes];
     for number in 0..files {
         // Make every block unique.
@@ -72,39 +72,39 @@ fn filled(path: &Path, files: usize, bytes: usize) {
     thread::sleep(Duration::from_millis(2100));
 }
 
-fn page(path: &Path, number: usize, value: u8) {
+fn modify_file(path: &Path, number: usize, value: u8) {
     let path = path.join(format!("{:03}/{number:06}", number / 1000));
     File::options().write(true).open(path).unwrap().write_all_at(&[value; 8192], 65_536).unwrap();
 }
 
 fn measure(files: usize, bytes: usize, changed: &[usize]) {
     let tree = TempDir::new_in("/var/tmp").unwrap();
-    filled(tree.path(), files, bytes);
+    create_files(tree.path(), files, bytes);
     println!("{files} files of {bytes} bytes, {} changed by 8 KiB before each later round", changed.len());
     let mut pair = Pair::of(tree.path());
-    let first = pair.round("first", State::Live);
+    let first = pair.round("first", TreeState::Live);
     assert_eq!(first.data_bytes, (files * bytes) as u64);
     pair.sync();
-    pair.round("live, nothing changed", State::Live);
-    changed.iter().for_each(|number| page(tree.path(), *number, 1));
-    pair.round("live", State::Live);
+    pair.round("live, nothing changed", TreeState::Live);
+    changed.iter().for_each(|number| modify_file(tree.path(), *number, 1));
+    pair.round("live", TreeState::Live);
     pair.sync();
-    changed.iter().for_each(|number| page(tree.path(), *number, 2));
-    let last = pair.round("frozen", State::Frozen);
+    changed.iter().for_each(|number| modify_file(tree.path(), *number, 2));
+    let last = pair.round("frozen", TreeState::Frozen);
     assert!(last.data_bytes <= 65_536 * changed.len() as u64);
-    pair.round("frozen, after the dump", State::Frozen);
+    pair.round("frozen, after the dump", TreeState::Frozen);
     pair.sync();
 }
 
 #[test]
 #[ignore = "benchmark"]
-fn a_database_of_many_files() {
+fn multi_file_database() {
     measure(1000, 500_000, &[7, 500, 999]);
 }
 
 #[test]
 #[ignore = "benchmark"]
-fn a_database_in_one_file() {
+fn single_file_database() {
     measure(1, 1 << 30, &[0]);
 }
 

@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{Source, State, Target};
+use container_checkpoint::files::{TreeReceiver, TreeSender, TreeState};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
 use mapping::Mapping;
-use program::{Program, role, say};
+use program::{TestProcess, print_line, role};
 
 mod mapping;
 mod program;
 
 /// Longer than the period in which a recently changed file is always reread.
-const SETTLED: Duration = Duration::from_millis(2100);
+const SETTLE_TIME: Duration = Duration::from_millis(2100);
 
 /// Not a test: the entry point when this binary runs as the process that maps files.
 #[test]
@@ -41,10 +41,10 @@ fn map() {
     fs::remove_file("/data/lower").unwrap();
     let mut poke = |value| mappings.iter_mut().for_each(|mapping| mapping.poke(20_000, value));
     poke(1);
-    say("ready");
+    print_line("ready");
     for _ in std::io::stdin().lines() {
         poke(2);
-        say("poked");
+        print_line("poked");
     }
 }
 
@@ -89,18 +89,19 @@ impl Drop for Overlay {
 fn arrives(known: bool) -> bool {
     let overlay = Overlay::new();
     let merged = overlay.at("merged");
-    let mut program = Program::start_by(&["chroot", merged.to_str().unwrap()], "map");
+    let mut program = TestProcess::start_under(&["chroot", merged.to_str().unwrap()], "map");
     let tasks = if known { vec![program.pid()] } else { Vec::new() };
-    thread::sleep(SETTLED);
+    thread::sleep(SETTLE_TIME);
     let (copy, upper) = (TempDir::new_in("/var/tmp").unwrap(), overlay.at("upper"));
-    let (mut source, mut target) = (Source::open(&upper).unwrap(), Target::open(copy.path()).unwrap());
-    for state in [State::Live, State::Frozen] {
+    let (mut source, mut target) =
+        (TreeSender::open(&upper).unwrap(), TreeReceiver::open(copy.path()).unwrap());
+    for state in [TreeState::Live, TreeState::Frozen] {
         let mut stream = Vec::new();
         source.send(&mut stream, state, &tasks).unwrap();
         target.apply(stream.as_slice()).unwrap();
-        if state == State::Live {
-            program.tell("poke");
-            program.hears("poked");
+        if state == TreeState::Live {
+            program.send_line("poke");
+            program.expect_line("poked");
         }
     }
     ["data/upper", "data/link"].iter().all(|name| {
@@ -111,12 +112,12 @@ fn arrives(known: bool) -> bool {
 }
 
 #[test]
-fn what_is_written_through_a_mapping_arrives() {
+fn mapped_writes_are_transferred() {
     assert!(arrives(true));
 }
 
 #[test]
-fn without_knowing_the_processes_it_would_not() {
+fn mapped_writes_are_missed_without_pids() {
     // Try several times: if the disk is synced at that moment, the next write faults and updates the
     // timestamps.
     assert!((0..5).any(|_| !arrives(false)));

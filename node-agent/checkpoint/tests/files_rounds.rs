@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{ApplyError, SendError, Source, State, Summary, Target};
+use container_checkpoint::files::{
+    FileRoundStats, TreeApplyError, TreeReceiver, TreeSendError, TreeSender, TreeState,
+};
 use proptest::prelude::*;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use tempfile::TempDir;
@@ -22,14 +24,14 @@ mod mapping;
 mod mutator;
 mod tree;
 
-fn tasks() -> [i32; 1] {
+fn own_pids() -> [i32; 1] {
     [i32::try_from(std::process::id()).unwrap()]
 }
 
 /// A sender and its receiver in one process.
 struct Pair {
-    source: Source,
-    target: Target,
+    source: TreeSender,
+    target: TreeReceiver,
     copy: TempDir,
 }
 
@@ -37,35 +39,43 @@ impl Pair {
     fn of(tree: &Path) -> Self {
         // Use the same file system, because support for attributes and holes differs.
         let copy = TempDir::new_in(tree.parent().unwrap()).unwrap();
-        Self { source: Source::open(tree).unwrap(), target: Target::open(copy.path()).unwrap(), copy }
+        Self {
+            source: TreeSender::open(tree).unwrap(),
+            target: TreeReceiver::open(copy.path()).unwrap(),
+            copy,
+        }
     }
 
-    fn round(&mut self, state: State) -> Summary {
+    fn round(&mut self, state: TreeState) -> FileRoundStats {
         let mut stream = Vec::new();
-        let sent = self.source.send(&mut stream, state, &tasks()).unwrap();
+        let sent = self.source.send(&mut stream, state, &own_pids()).unwrap();
         self.arrive(&stream, sent)
     }
 
     /// Runs a live round that runs out of time after `steps` checks.
-    fn round_of(&mut self, steps: u32) -> Summary {
+    fn partial_round(&mut self, steps: u32) -> FileRoundStats {
         let mut stream = Vec::new();
         let asked = Cell::new(0);
-        let goes_on = || asked.replace(asked.get() + 1) < steps;
-        let sent = self.source.send_while(&mut stream, &tasks(), &goes_on).unwrap();
+        let should_continue = || asked.replace(asked.get() + 1) < steps;
+        let sent = self.source.send_while(&mut stream, &own_pids(), &should_continue).unwrap();
         self.arrive(&stream, sent)
     }
 
-    fn arrive(&mut self, stream: &[u8], sent: Summary) -> Summary {
+    fn arrive(&mut self, stream: &[u8], sent: FileRoundStats) -> FileRoundStats {
         let arrived = self.target.apply(stream).unwrap();
-        assert_eq!(Summary { skipped: sent.skipped, ..arrived }, sent);
+        assert_eq!(FileRoundStats { skipped: sent.skipped, ..arrived }, sent);
         sent
     }
 
-    fn finish(mut self, tree: &Path) -> Summary {
-        let sent = self.round(State::Frozen);
+    fn finish(mut self, tree: &Path) -> FileRoundStats {
+        let sent = self.round(TreeState::Frozen);
         assert_same(self.copy.path(), tree);
-        let again = self.round(State::Frozen);
-        assert_eq!((again.entries, again.data_bytes), (0, 0), "nothing must be left to send after a frozen round");
+        let again = self.round(TreeState::Frozen);
+        assert_eq!(
+            (again.entries, again.data_bytes),
+            (0, 0),
+            "nothing must be left to send after a frozen round"
+        );
         sent
     }
 }
@@ -76,7 +86,7 @@ fn between_rounds(home: &str, seed: u64, rounds: &[u16]) {
     let mut pair = Pair::of(tree.path());
     for changes in rounds {
         (0..*changes).for_each(|_| mutator.change());
-        let sent = pair.round(State::Live);
+        let sent = pair.round(TreeState::Live);
         assert_eq!(sent.skipped, 0);
         assert_same(pair.copy.path(), tree.path());
     }
@@ -85,7 +95,7 @@ fn between_rounds(home: &str, seed: u64, rounds: &[u16]) {
 }
 
 #[test]
-fn a_round_that_is_cut_at_once_has_a_root() {
+fn interrupted_round_still_sends_root() {
     cut_rounds("/var/tmp", 0, &[(0, 0)]);
 }
 
@@ -95,18 +105,18 @@ fn cut_rounds(home: &str, seed: u64, rounds: &[(u16, u32)]) {
     let mut pair = Pair::of(tree.path());
     for (changes, steps) in rounds {
         (0..*changes).for_each(|_| mutator.change());
-        pair.round_of(*steps);
+        pair.partial_round(*steps);
     }
-    pair.round(State::Live);
+    pair.round(TreeState::Live);
     assert_same(pair.copy.path(), tree.path());
     (0..5).for_each(|_| mutator.change());
     pair.finish(tree.path());
 }
 
 /// Sets the stop flag on drop, so that the mutator thread also exits if a round panics.
-struct Stopping<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stopping<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -125,10 +135,10 @@ fn during_rounds(home: &str, seed: u64) {
             // Return the mutator, so that its files are still mapped during the frozen round.
             mutator
         });
-        let stopping = Stopping(&stop);
+        let stopping = StopOnDrop(&stop);
         for _ in 0..8 {
             thread::sleep(Duration::from_millis(seed % 20));
-            pair.round(State::Live);
+            pair.round(TreeState::Live);
         }
         drop(stopping);
         let _mutator = mutating.join().unwrap();
@@ -140,13 +150,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn changes_between_rounds_arrive(seed: u64, rounds in prop::collection::vec(0..80_u16, 1..6)) {
+    fn transfers_changes_between_rounds(seed: u64, rounds in prop::collection::vec(0..80_u16, 1..6)) {
         between_rounds("/var/tmp", seed, &rounds);
         between_rounds("/dev/shm", seed, &rounds);
     }
 
     #[test]
-    fn rounds_that_are_cut_short_leave_nothing_out(
+    fn interrupted_rounds_lose_nothing(
         seed: u64,
         rounds in prop::collection::vec((0..80_u16, 0..60_u32), 1..6),
     ) {
@@ -155,111 +165,111 @@ proptest! {
     }
 
     #[test]
-    fn changes_during_rounds_arrive(seed: u64) {
+    fn transfers_changes_during_rounds(seed: u64) {
         during_rounds("/var/tmp", seed);
         during_rounds("/dev/shm", seed);
     }
 }
 
 #[test]
-fn a_round_that_is_cut_is_an_error_and_the_last() {
+fn truncated_stream_poisons_transfer() {
     let tree = TempDir::new().unwrap();
     (0..9).for_each(|number| fs::write(tree.path().join(number.to_string()), [number; 5000]).unwrap());
-    let mut source = Source::open(tree.path()).unwrap();
+    let mut source = TreeSender::open(tree.path()).unwrap();
     let mut stream = Vec::new();
-    source.send(&mut stream, State::Live, &[]).unwrap();
+    source.send(&mut stream, TreeState::Live, &[]).unwrap();
     for cut in [0, 7, 100, stream.len() / 2, stream.len() - 1] {
         let copy = TempDir::new().unwrap();
-        let mut target = Target::open(copy.path()).unwrap();
-        assert!(matches!(target.apply(&stream[..cut]), Err(ApplyError::Receive(_))));
-        assert!(matches!(target.apply(stream.as_slice()), Err(ApplyError::Spent)));
+        let mut target = TreeReceiver::open(copy.path()).unwrap();
+        assert!(matches!(target.apply(&stream[..cut]), Err(TreeApplyError::Receive(_))));
+        assert!(matches!(target.apply(stream.as_slice()), Err(TreeApplyError::Poisoned)));
     }
     fs::write(tree.path().join("1"), [7; 5000]).unwrap();
-    assert!(matches!(source.send([0; 99].as_mut_slice(), State::Live, &[]), Err(SendError::Send(_))));
-    assert!(matches!(source.send(Vec::new(), State::Live, &[]), Err(SendError::Spent)));
+    assert!(matches!(source.send([0; 99].as_mut_slice(), TreeState::Live, &[]), Err(TreeSendError::Send(_))));
+    assert!(matches!(source.send(Vec::new(), TreeState::Live, &[]), Err(TreeSendError::Poisoned)));
 }
 
 #[test]
-fn what_was_shorter_in_a_cut_round_comes_back_whole() {
+fn file_truncated_in_interrupted_round_is_resent() {
     let tree = TempDir::new().unwrap();
     let file = tree.path().join("file");
     fs::write(&file, [1; 12_288]).unwrap();
     let mut pair = Pair::of(tree.path());
-    pair.round(State::Live);
+    pair.round(TreeState::Live);
     fs::write(&file, [1; 8192]).unwrap();
     // Send the root and the file's entry, but none of its content.
-    pair.round_of(2);
+    pair.partial_round(2);
     fs::write(&file, [1; 12_288]).unwrap();
     pair.finish(tree.path());
 }
 
 /// On ext4, `lseek` reports preallocated space as a hole until readahead has cached it.
 #[test]
-fn reading_ahead_makes_no_difference() {
+fn readahead_does_not_affect_checksums() {
     let tree = TempDir::new_in("/var/tmp").unwrap();
     let file = File::create(tree.path().join("file")).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, 256 << 10).unwrap();
     file.write_all_at(&[1; 8192], 0).unwrap();
     file.sync_all().unwrap();
     fadvise(&file, 0, None, Advice::DontNeed).unwrap();
-    Pair::of(tree.path()).round(State::Frozen);
+    Pair::of(tree.path()).round(TreeState::Frozen);
 }
 
 #[test]
-fn no_round_is_taken_twice_or_left_out() {
+fn rejects_repeated_and_skipped_rounds() {
     let tree = TempDir::new().unwrap();
-    let mut source = Source::open(tree.path()).unwrap();
+    let mut source = TreeSender::open(tree.path()).unwrap();
     let mut rounds = [Vec::new(), Vec::new(), Vec::new()];
     for round in &mut rounds {
-        source.send(round, State::Live, &[]).unwrap();
+        source.send(round, TreeState::Live, &[]).unwrap();
     }
     for (wrong, found) in [(0, 0), (2, 2)] {
         let copy = TempDir::new().unwrap();
-        let mut target = Target::open(copy.path()).unwrap();
+        let mut target = TreeReceiver::open(copy.path()).unwrap();
         target.apply(rounds[0].as_slice()).unwrap();
         let error = target.apply(rounds[wrong].as_slice()).unwrap_err();
-        assert!(matches!(error, ApplyError::Round { expected: 1, found: wrong } if wrong == found));
+        assert!(matches!(error, TreeApplyError::Round { expected: 1, found: wrong } if wrong == found));
     }
 }
 
 #[test]
-fn a_second_frozen_round_brings_what_has_come_since() {
+fn second_frozen_round_sends_new_links() {
     let tree = TempDir::new().unwrap();
     fs::write(tree.path().join("open"), b"content").unwrap();
     let mut pair = Pair::of(tree.path());
-    pair.round(State::Frozen);
+    pair.round(TreeState::Frozen);
     // CRIU creates such a link for an open, deleted file that has another hard link.
     fs::hard_link(tree.path().join("open"), tree.path().join("link_remap.1")).unwrap();
     assert_eq!(pair.finish(tree.path()).data_bytes, 0);
 }
 
 #[test]
-fn a_large_file_can_be_cut_and_the_rest_is_pending() {
+fn rest_of_partly_sent_file_stays_pending() {
     let tree = TempDir::new().unwrap();
     let file = tree.path().join("file");
     fs::write(&file, vec![1; 4 << 20]).unwrap();
     fs::write(tree.path().join("later"), b"x").unwrap();
     let mut pair = Pair::of(tree.path());
     // The root, the file, and four of its sixteen windows.
-    let cut = pair.round_of(6);
+    let cut = pair.partial_round(6);
     assert_eq!((cut.data_bytes, cut.skipped), (1 << 20, 1));
     assert_eq!(pair.source.pending().unwrap().send_bytes, (3 << 20) + 1);
-    assert_eq!(pair.source.reading().bytes, 0, "partly read files must not count in the read statistics");
-    let rest = pair.round(State::Live);
+    assert_eq!(pair.source.read_stats().bytes, 0, "partly read files must not count in the read statistics");
+    let rest = pair.round(TreeState::Live);
     assert_eq!(rest.data_bytes, (3 << 20) + 1);
-    assert_eq!(pair.source.reading().bytes, (4 << 20) + 1);
+    assert_eq!(pair.source.read_stats().bytes, (4 << 20) + 1);
     assert_eq!(pair.source.pending().unwrap().send_bytes, 0);
     pair.finish(tree.path());
 }
 
 #[test]
-fn what_is_pending_is_told_beforehand() {
+fn pending_estimates_next_round() {
     let tree = TempDir::new().unwrap();
     let file = tree.path().join("file");
     fs::write(&file, vec![1; 1 << 20]).unwrap();
     let mut pair = Pair::of(tree.path());
     assert_eq!(pair.source.pending().unwrap().send_bytes, 1 << 20);
-    pair.round(State::Live);
+    pair.round(TreeState::Live);
     assert_eq!(pair.source.pending().unwrap().send_bytes, 0);
     for expected in [1 << 20, 16 << 10] {
         let mut content = fs::read(&file).unwrap();
@@ -267,23 +277,23 @@ fn what_is_pending_is_told_beforehand() {
         fs::write(&file, content).unwrap();
         let pending = pair.source.pending().unwrap();
         assert_eq!((pending.send_bytes, pending.read_bytes), (expected, 1 << 20));
-        assert_eq!(pair.round(State::Live).data_bytes, 16 << 10);
+        assert_eq!(pair.round(TreeState::Live).data_bytes, 16 << 10);
     }
 }
 
 /// Overwriting a file repeatedly doesn't count against the size limit.
 #[test]
-fn no_more_is_taken_than_there_may_be() {
+fn enforces_size_limit() {
     let tree = TempDir::new().unwrap();
     let pair = Pair::of(tree.path());
-    let mut pair = Pair { target: pair.target.limited(3 << 20), ..pair };
+    let mut pair = Pair { target: pair.target.with_max_bytes(3 << 20), ..pair };
     for content in 0..9 {
         fs::write(tree.path().join("file"), vec![content; 1 << 20]).unwrap();
-        assert_eq!(pair.round(State::Live).data_bytes, 1 << 20);
+        assert_eq!(pair.round(TreeState::Live).data_bytes, 1 << 20);
     }
     fs::write(tree.path().join("more"), vec![1; 3 << 20]).unwrap();
     let mut stream = Vec::new();
-    pair.source.send(&mut stream, State::Live, &tasks()).unwrap();
+    pair.source.send(&mut stream, TreeState::Live, &own_pids()).unwrap();
     let error = pair.target.apply(stream.as_slice()).unwrap_err();
-    assert!(matches!(error, ApplyError::TooMuch { most_bytes } if most_bytes == 3 << 20), "{error}");
+    assert!(matches!(error, TreeApplyError::TooLarge { max_bytes } if max_bytes == 3 << 20), "{error}");
 }

@@ -15,10 +15,10 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::inject::{InjectError, Visit, visit, visit_by_child};
+use container_checkpoint::inject::{InjectError, InjectionSession, inject_from_child, inject_syscalls};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use program::{Cgroup, Program, role, say};
+use program::{Cgroup, TestProcess, print_line, role};
 use rustix::process::getppid;
 use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
@@ -32,19 +32,23 @@ fn program() {
         Some("wait") => wait(),
         Some("confined") => confined(),
         Some("filtered") => filtered(),
-        Some("injector") => visitor(),
+        Some("injector") => injector(),
         _ => {}
     }
 }
 
 /// Sleeps once for a second, and reports whether the sleep was shortened or restarted.
 fn sleep() {
-    say("ready");
+    print_line("ready");
     let asleep = Instant::now();
     let result = nanosleep(&Timespec { tv_sec: 1, tv_nsec: 0 });
     assert!(matches!(result, NanosleepRelativeResult::Ok), "{result:?}");
     let millis = asleep.elapsed().as_millis();
-    say(if (1000..1400).contains(&millis) { "slept".to_owned() } else { format!("slept {millis} ms") });
+    print_line(if (1000..1400).contains(&millis) {
+        "slept".to_owned()
+    } else {
+        format!("slept {millis} ms")
+    });
 }
 
 /// Repeats an integer and vector computation that makes no syscalls, and reports whether each result is
@@ -59,9 +63,9 @@ fn spin() {
         format!("{state:?}")
     };
     let expected = compute();
-    say("ready");
+    print_line("ready");
     loop {
-        say(if compute() == expected { "good" } else { "corrupted" });
+        print_line(if compute() == expected { "good" } else { "corrupted" });
     }
 }
 
@@ -76,17 +80,17 @@ fn wait() {
             }
         });
     }
-    say("ready");
+    print_line("ready");
     loop {
         let sum: u64 = receiver.iter().take(2000).map(|_| 1).sum();
-        say(format!("received {sum}"));
+        print_line(format!("received {sum}"));
     }
 }
 
 /// Enters seccomp strict mode, in which any syscall but `read`, `write` and `exit` is fatal.
 fn confined() {
     let mut byte = [0];
-    say("ready");
+    print_line("ready");
     rustix::thread::set_secure_computing_mode(rustix::thread::SecureComputingMode::Strict).expect("seccomp");
     let _read = rustix::io::read(io::stdin(), &mut byte);
     let _written = rustix::io::write(io::stdout(), b"> alive\n");
@@ -108,13 +112,13 @@ fn filtered() {
 }
 
 /// Starts a syscall injection, and pauses in the middle of it to be killed.
-fn visitor() {
-    say("ready");
+fn injector() {
+    print_line("ready");
     let pid = io::stdin().lines().next().expect("a line").expect("a pid").parse().expect("a number");
     let myself = rustix::process::getpid();
-    let made = visit_by_child(pid, |visit| {
+    let made = inject_from_child(pid, |visit| {
         let made = new_userfaultfd(visit);
-        let _said = rustix::io::write(io::stdout(), b"> in between\n");
+        let _written = rustix::io::write(io::stdout(), b"> in between\n");
         while getppid() == Some(myself) {
             thread::yield_now();
         }
@@ -123,28 +127,28 @@ fn visitor() {
     panic!("the injector was not killed: {made:?}");
 }
 
-fn new_userfaultfd(visit: &mut Visit) -> Result<OwnedFd, InjectError> {
-    let number = visit.call(libc::SYS_userfaultfd, [1 | libc::O_CLOEXEC as u64, 0, 0, 0, 0, 0])?;
+fn new_userfaultfd(visit: &mut InjectionSession) -> Result<OwnedFd, InjectError> {
+    let number = visit.syscall(libc::SYS_userfaultfd, [1 | libc::O_CLOEXEC as u64, 0, 0, 0, 0, 0])?;
     let number = i32::try_from(number).expect("a descriptor");
-    let fd = visit.fetch(number)?;
+    let fd = visit.duplicate_fd(number)?;
     visit.close(number)?;
     Ok(fd)
 }
 
 /// Creates a userfaultfd in the tracee as a typical injection does, and returns the result of an injected
 /// `getpid`.
-fn ask(visit: &mut Visit) -> Result<u64, InjectError> {
+fn inject_getpid(visit: &mut InjectionSession) -> Result<u64, InjectError> {
     let fd = new_userfaultfd(visit)?;
     assert!(
         fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()))
             .expect("link")
             .ends_with("anon_inode:[userfaultfd]")
     );
-    visit.call(libc::SYS_getpid, [0; 6])
+    visit.syscall(libc::SYS_getpid, [0; 6])
 }
 
-fn asked(pid: i32) -> u64 {
-    visit(pid, ask).unwrap_or_else(|error: InjectError| panic!("{error:?}"))
+fn injected_pid(pid: i32) -> u64 {
+    inject_syscalls(pid, inject_getpid).unwrap_or_else(|error: InjectError| panic!("{error:?}"))
 }
 
 fn state(pid: i32) -> String {
@@ -153,93 +157,94 @@ fn state(pid: i32) -> String {
 }
 
 #[test]
-fn a_sleep_goes_on_with_its_remaining_time() {
-    let mut program = Program::start("sleep");
+fn sleep_resumes_with_remaining_time() {
+    let mut program = TestProcess::start("sleep");
     for _ in 0..20 {
         thread::sleep(Duration::from_millis(10));
-        assert_eq!(asked(program.pid()), u64::from(program.pid().cast_unsigned()));
+        assert_eq!(injected_pid(program.pid()), u64::from(program.pid().cast_unsigned()));
     }
-    program.hears("slept");
+    program.expect_line("slept");
 }
 
 #[test]
-fn a_computation_is_undisturbed() {
-    let mut program = Program::start("spin");
+fn computation_is_undisturbed() {
+    let mut program = TestProcess::start("spin");
     for _ in 0..5 {
-        (0..20).for_each(|_| assert!(asked(program.pid()) > 0));
-        program.hears("good");
+        (0..20).for_each(|_| assert!(injected_pid(program.pid()) > 0));
+        program.expect_line("good");
     }
 }
 
 #[test]
-fn threads_go_on() {
-    let mut program = Program::start("wait");
+fn threads_resume() {
+    let mut program = TestProcess::start("wait");
     for _ in 0..50 {
-        asked(program.pid());
-        program.hears("received 2000");
+        injected_pid(program.pid());
+        program.expect_line("received 2000");
     }
 }
 
 #[test]
-fn seccomp_does_not_see_it() {
-    let mut program = Program::start("confined");
+fn injection_bypasses_seccomp() {
+    let mut program = TestProcess::start("confined");
     thread::sleep(Duration::from_millis(50));
-    (0..10).for_each(|_| assert!(asked(program.pid()) > 0));
-    program.tell("go");
-    program.hears("alive");
+    (0..10).for_each(|_| assert!(injected_pid(program.pid()) > 0));
+    program.send_line("go");
+    program.expect_line("alive");
 }
 
 #[test]
-fn namespaces_do_not_matter() {
+fn injects_across_namespaces() {
     let starter = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"];
-    let mut program = Program::start_by(&starter, "wait");
+    let mut program = TestProcess::start_under(&starter, "wait");
     let children =
         fs::read_to_string(format!("/proc/{0}/task/{0}/children", program.pid())).expect("children");
-    assert_eq!(asked(children.trim().parse().expect("a pid")), 1);
-    program.hears("received 2000");
+    assert_eq!(injected_pid(children.trim().parse().expect("a pid")), 1);
+    program.expect_line("received 2000");
 }
 
 #[test]
-fn a_stopped_process_stays_stopped() {
-    let mut program = Program::start("wait");
+fn stopped_process_stays_stopped() {
+    let mut program = TestProcess::start("wait");
     let pid = Pid::from_raw(program.pid());
     kill(pid, Signal::SIGSTOP).expect("stop");
     thread::sleep(Duration::from_millis(20));
-    asked(program.pid());
+    injected_pid(program.pid());
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
     kill(pid, Signal::SIGCONT).expect("continue");
-    (0..50).for_each(|_| program.hears("received 2000"));
+    (0..50).for_each(|_| program.expect_line("received 2000"));
 }
 
 #[test]
-fn a_stop_during_a_visit_takes_effect_after_it() {
-    let mut program = Program::start("wait");
+fn sigstop_is_deferred_until_after_injection() {
+    let mut program = TestProcess::start("wait");
     let pid = Pid::from_raw(program.pid());
-    let stop = |visit: &mut Visit| {
+    let stop = |visit: &mut InjectionSession| {
         kill(pid, Signal::SIGSTOP).expect("stop");
-        ask(visit)
+        inject_getpid(visit)
     };
-    visit(program.pid(), stop).expect("syscall injection");
+    inject_syscalls(program.pid(), stop).expect("syscall injection");
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
     kill(pid, Signal::SIGCONT).expect("continue");
-    (0..50).for_each(|_| program.hears("received 2000"));
+    (0..50).for_each(|_| program.expect_line("received 2000"));
 }
 
 #[test]
 fn no_signal_is_lost() {
     let script =
         r#"n=0; trap 'n=$((n+1)); echo "> $n"' USR1; cat <&0 & echo "> ready"; while :; do wait; done"#;
-    let mut program = Program::spawn(Command::new("sh").args(["-c", script]));
-    program.hears("ready");
+    let mut program = TestProcess::spawn(Command::new("sh").args(["-c", script]));
+    program.expect_line("ready");
     let pid = program.pid();
     thread::scope(|scope| {
-        let visits = scope.spawn(move || (0..100).for_each(|_| drop(visit(pid, ask))));
+        let injections =
+            scope.spawn(move || (0..100).for_each(|_| drop(inject_syscalls(pid, inject_getpid))));
         for number in 1.. {
             kill(Pid::from_raw(pid), Signal::SIGUSR1).expect("signal");
-            program.hears(&number.to_string());
-            if visits.is_finished() {
+            program.expect_line(&number.to_string());
+            if injections.is_finished() {
                 break;
             }
         }
@@ -247,18 +252,18 @@ fn no_signal_is_lost() {
 }
 
 #[test]
-fn descriptors_go_both_ways() {
-    let mut program = Program::start("confined");
+fn passes_descriptors_in_both_directions() {
+    let mut program = TestProcess::start("confined");
     let file = File::from(rustix::fs::memfd_create("gift", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"));
     let before = fs::read_dir(format!("/proc/{}/fd", program.pid())).expect("fds").count();
     let mappings =
         || fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps").lines().count();
     let mapped = mappings();
-    let fetched = visit(program.pid(), |visit| {
-        let number = visit.hand_over(file.as_fd())?;
-        let fetched = visit.fetch(number)?;
+    let fetched = inject_syscalls(program.pid(), |visit| {
+        let number = visit.install_fd(file.as_fd())?;
+        let fetched = visit.duplicate_fd(number)?;
         assert_eq!(
-            visit.call(libc::SYS_fcntl, [number as u64, libc::F_GETFD as u64, 0, 0, 0, 0])?,
+            visit.syscall(libc::SYS_fcntl, [number as u64, libc::F_GETFD as u64, 0, 0, 0, 0])?,
             1,
             "the descriptor must be close-on-exec"
         );
@@ -269,85 +274,85 @@ fn descriptors_go_both_ways() {
     assert_eq!(fetched.metadata().expect("stat").ino(), file.metadata().expect("stat").ino());
     let after = fs::read_dir(format!("/proc/{}/fd", program.pid())).expect("fds").count();
     assert_eq!((before, mapped), (after, mappings()), "no descriptor or mapping must be left behind");
-    program.tell("go");
-    program.hears("alive");
+    program.send_line("go");
+    program.expect_line("alive");
 }
 
 #[test]
-fn a_failing_call_says_so_and_harms_nothing() {
-    let mut program = Program::start("wait");
-    let error = visit(program.pid(), |visit| visit.close(-1)).unwrap_err();
+fn failed_syscall_is_reported_and_harmless() {
+    let mut program = TestProcess::start("wait");
+    let error = inject_syscalls(program.pid(), |visit| visit.close(-1)).unwrap_err();
     assert!(
-        matches!(&error, InjectError::Call { cause, .. } if cause.raw_os_error() == Some(libc::EBADF)),
+        matches!(&error, InjectError::Syscall { cause, .. } if cause.raw_os_error() == Some(libc::EBADF)),
         "{error:?}"
     );
-    program.hears("received 2000");
+    program.expect_line("received 2000");
 }
 
 #[test]
-fn a_process_killed_meanwhile_has_ended() {
-    let program = Program::start("wait");
-    let end = |visit: &mut Visit| {
+fn reports_tracee_killed_during_injection() {
+    let program = TestProcess::start("wait");
+    let end = |visit: &mut InjectionSession| {
         kill(Pid::from_raw(visit.pid()), Signal::SIGKILL).expect("kill");
-        ask(visit)
+        inject_getpid(visit)
     };
-    let error = visit(program.pid(), end).unwrap_err();
-    assert!(matches!(error, InjectError::Ended { .. }), "{error:?}");
+    let error = inject_syscalls(program.pid(), end).unwrap_err();
+    assert!(matches!(error, InjectError::Exited { .. }), "{error:?}");
     thread::sleep(Duration::from_millis(20));
     assert!(matches!(
-        visit(program.pid(), ask).unwrap_err(),
-        InjectError::Trace { .. } | InjectError::Ended { .. } | InjectError::Seize { .. }
+        inject_syscalls(program.pid(), inject_getpid).unwrap_err(),
+        InjectError::Trace { .. } | InjectError::Exited { .. } | InjectError::Seize { .. }
     ));
 }
 
 #[test]
-fn a_panic_leaves_it_running() {
-    let mut program = Program::start("wait");
+fn panic_leaves_tracee_running() {
+    let mut program = TestProcess::start("wait");
     let pid = program.pid();
     let panicked = thread::spawn(move || {
-        visit(pid, |visit| -> Result<(), InjectError> {
-            ask(visit)?;
+        inject_syscalls(pid, |visit| -> Result<(), InjectError> {
+            inject_getpid(visit)?;
             panic!("simulated bug in the injector")
         })
     });
     assert!(panicked.join().is_err());
-    (0..50).for_each(|_| program.hears("received 2000"));
+    (0..50).for_each(|_| program.expect_line("received 2000"));
 }
 
 #[test]
-fn a_frozen_process_is_left_alone() {
-    let mut program = Program::start("wait");
+fn rejects_frozen_process() {
+    let mut program = TestProcess::start("wait");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     cgroup.freeze();
-    let refused = visit(program.pid(), ask);
+    let refused = inject_syscalls(program.pid(), inject_getpid);
     cgroup.0.thaw().expect("thaw");
-    (0..50).for_each(|_| program.hears("received 2000"));
+    (0..50).for_each(|_| program.expect_line("received 2000"));
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
 }
 
 /// The injector's helper child survives it, and restores the tracee's state.
 #[test]
-fn a_visitor_that_is_killed_leaves_it_as_it_was() {
-    let mut program = Program::start("confined");
+fn killed_injector_leaves_tracee_intact() {
+    let mut program = TestProcess::start("confined");
     // The main thread blocks signals while it spawns the second thread, so wait for that to finish.
-    hears_signals(program.pid());
-    let mut visitor = Program::start("injector");
-    visitor.tell(&program.pid().to_string());
-    visitor.hears("in between");
+    wait_for_unblocked_signals(program.pid());
+    let mut injector = TestProcess::start("injector");
+    injector.send_line(&program.pid().to_string());
+    injector.expect_line("in between");
     // Expected: stdio, the tracee's pidfd and memory, the channel to the parent, and the fetched descriptor.
-    assert_eq!(fs::read_dir(format!("/proc/{}/fd", child(visitor.pid()))).expect("fds").count(), 7);
-    drop(visitor);
-    hears_signals(program.pid());
-    program.tell("go");
-    program.hears("alive");
+    assert_eq!(fs::read_dir(format!("/proc/{}/fd", child(injector.pid()))).expect("fds").count(), 7);
+    drop(injector);
+    wait_for_unblocked_signals(program.pid());
+    program.send_line("go");
+    program.expect_line("alive");
 }
 
 /// Waits until the main thread of `pid` has no signals blocked.
-fn hears_signals(pid: i32) {
-    let began = Instant::now();
+fn wait_for_unblocked_signals(pid: i32) {
+    let started = Instant::now();
     while !status(pid, "SigBlk").trim_matches('0').is_empty() {
-        assert!(began.elapsed() < Duration::from_secs(20), "the process still blocks signals");
+        assert!(started.elapsed() < Duration::from_secs(20), "the process still blocks signals");
         thread::yield_now();
     }
 }
@@ -369,62 +374,62 @@ fn status(pid: i32, field: &str) -> String {
 /// A forked child must not allocate, because another thread may have held the allocator's lock during the
 /// fork.
 #[test]
-fn a_child_visits_without_the_heap() {
-    let mut program = Program::start("wait");
-    heap::refuse_to_others();
+fn helper_child_does_not_allocate() {
+    let mut program = TestProcess::start("wait");
+    heap::forbid_in_children();
     for _ in 0..10 {
-        let made = visit_by_child(program.pid(), new_userfaultfd).expect("a descriptor");
+        let made = inject_from_child(program.pid(), new_userfaultfd).expect("a descriptor");
         let link = fs::read_link(format!("/proc/self/fd/{}", made.as_raw_fd())).expect("a link");
         assert!(link.ends_with("anon_inode:[userfaultfd]"));
     }
-    program.hears("received 2000");
+    program.expect_line("received 2000");
 }
 
 #[test]
-fn a_child_says_why_it_has_nothing() {
-    let program = Program::start("wait");
+fn helper_child_reports_errors() {
+    let program = TestProcess::start("wait");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     cgroup.freeze();
-    let refused = visit_by_child(program.pid(), new_userfaultfd);
+    let refused = inject_from_child(program.pid(), new_userfaultfd);
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
 }
 
 /// The tracee keeps running until ptrace has stopped it, so its seccomp filters must stay in force until
 /// then.
 #[test]
-fn filters_hold_until_it_has_stopped() {
-    let program = Program::start("filtered");
+fn seccomp_applies_until_tracee_stops() {
+    let program = TestProcess::start("filtered");
     let before = status(program.pid(), "Umask");
-    (0..500).for_each(|_| assert!(asked(program.pid()) > 0));
+    (0..500).for_each(|_| assert!(injected_pid(program.pid()) > 0));
     assert_eq!(status(program.pid(), "Umask"), before);
 }
 
 #[test]
-fn a_call_that_waits_is_interrupted() {
-    let mut program = Program::start("wait");
-    let waited = visit(program.pid(), |visit| visit.call(libc::SYS_pause, [0; 6]));
-    assert!(matches!(waited, Err(InjectError::Call { .. })), "{waited:?}");
-    program.hears("received 2000");
+fn blocking_syscall_is_interrupted() {
+    let mut program = TestProcess::start("wait");
+    let waited = inject_syscalls(program.pid(), |visit| visit.syscall(libc::SYS_pause, [0; 6]));
+    assert!(matches!(waited, Err(InjectError::Syscall { .. })), "{waited:?}");
+    program.expect_line("received 2000");
 }
 
 /// Replaces the syscall instruction used for injection, as another thread of a malicious process could.
 #[test]
-fn another_call_than_ours_is_not_made() {
+fn rejects_tampered_syscall_instruction() {
     // mov $34, %eax; syscall: pause(2).
-    check_no_call_by(&[0xb8, 0x22, 0, 0, 0, 0x0f, 0x05]);
+    assert_tampering_rejected(&[0xb8, 0x22, 0, 0, 0, 0x0f, 0x05]);
     // int $0x80: the registers are as we set them, but our syscall number means mkdir(2) in the 32-bit ABI.
     if fs::exists("/proc/sys/abi/vsyscall32").expect("/proc") {
-        check_no_call_by(&[0xcd, 0x80]);
+        assert_tampering_rejected(&[0xcd, 0x80]);
     }
 }
 
-fn check_no_call_by(instructions: &[u8]) {
-    let mut program = Program::start("wait");
+fn assert_tampering_rejected(instructions: &[u8]) {
+    let mut program = TestProcess::start("wait");
     let maps = fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps");
     let vdso = maps.lines().find(|line| line.ends_with("[vdso]")).expect("a vDSO");
     let start = u64::from_str_radix(vdso.split('-').next().expect("a start"), 16).expect("an address");
-    let called = visit(program.pid(), |visit| {
+    let called = inject_syscalls(program.pid(), |visit| {
         let mut code = [0; 4096];
         visit.read(start, &mut code)?;
         let at = code.windows(2).position(|bytes| bytes == [0x0f, 0x05]).expect("a call");
@@ -432,10 +437,10 @@ fn check_no_call_by(instructions: &[u8]) {
         let mut before = vec![0; instructions.len()];
         visit.read(at, &mut before)?;
         visit.write(at, instructions)?;
-        let called = visit.call(libc::SYS_getpid, [0; 6]);
+        let called = visit.syscall(libc::SYS_getpid, [0; 6]);
         visit.write(at, &before)?;
         called
     });
     assert!(matches!(called, Err(InjectError::NoInstruction { .. })), "{called:?}");
-    program.hears("received 2000");
+    program.expect_line("received 2000");
 }

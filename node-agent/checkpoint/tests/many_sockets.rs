@@ -9,14 +9,14 @@ use std::net::UdpSocket;
 
 use container_checkpoint::{preflight, sockets};
 use nix::sys::resource::{Resource, setrlimit};
-use program::{Cgroup, Program, role, say};
+use program::{Cgroup, TestProcess, print_line, role};
 
 /// Not a test: the entry point when this binary runs as the process with the sockets.
 #[test]
 fn program() {
     if role().is_some() {
         let _sockets: Vec<_> = (0..200).map(|_| UdpSocket::bind("127.0.0.1:0").expect("a socket")).collect();
-        say("ready");
+        print_line("ready");
         loop {
             std::thread::park();
         }
@@ -24,11 +24,11 @@ fn program() {
 }
 
 #[test]
-fn sockets_are_taken_one_by_one() {
-    let program = Program::start("sockets");
+fn handles_more_sockets_than_descriptor_limit() {
+    let program = TestProcess::start("sockets");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     setrlimit(Resource::RLIMIT_NOFILE, 64, 64).expect("a lower limit");
-    assert_eq!(preflight::glance(program.pid(), &cgroup.0, &[]).expect("a report").processes, 1);
+    assert_eq!(preflight::quick_inspect(program.pid(), &cgroup.0, &[]).expect("a report").processes, 1);
     assert_eq!(sockets::leave_repair(&cgroup.0).expect("all sockets"), 0);
 }

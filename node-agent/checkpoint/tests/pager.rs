@@ -7,8 +7,8 @@
 #![expect(unsafe_code, reason = "the test subject calls mmap, mremap and mprotect directly")]
 
 mod memory;
-mod robbed;
-mod victim;
+mod scenarios;
+mod subject;
 
 use std::env;
 use std::fs;
@@ -16,30 +16,30 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::pager::{Pager, Report};
-use container_checkpoint::{PAGE_BYTES, Span, Store};
-use robbed::{Victim, have_descriptors, next};
+use container_checkpoint::pager::{Pager, PagerReport};
+use container_checkpoint::{PAGE_BYTES, PageStore, Span};
+use subject::{Subject, limit_descriptors, next};
 
 /// Not a test: the entry point when this binary runs as the test subject.
 #[test]
-fn victim() {
-    if let Ok(scenario) = env::var(victim::SCENARIO) {
-        victim::run(&scenario);
+fn subject_main() {
+    if let Ok(scenario) = env::var(scenarios::SCENARIO) {
+        scenarios::run(&scenario);
     }
 }
 
 /// Discards a subject's memory and runs its scenario with a pager. Returns the number of pages filled and
 /// faults handled.
-fn restored(scenario: &str) -> (u64, u64) {
-    let mut victim = Victim::start(scenario);
-    let store = victim.rob();
+fn run_with_pager(scenario: &str) -> (u64, u64) {
+    let mut subject = Subject::start(scenario);
+    let store = subject.take_memory();
     let bytes = store.bytes();
-    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    assert_eq!(next(&mut pager), Report::Ready);
-    victim.go();
-    victim.ends_well();
+    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    assert_eq!(next(&mut pager), PagerReport::Ready);
+    subject.go();
+    subject.assert_success();
     match next(&mut pager) {
-        Report::Filled { pages, faults, ms } => {
+        PagerReport::Filled { pages, faults, ms } => {
             eprintln!("{scenario}: {pages} of {} pages, {faults} faults, {ms} ms", bytes / PAGE_BYTES);
             (pages, faults)
         }
@@ -48,76 +48,80 @@ fn restored(scenario: &str) -> (u64, u64) {
 }
 
 #[test]
-fn memory_that_many_threads_touch() {
-    let (pages, faults) = restored("touch");
+fn fills_pages_for_many_threads() {
+    let (pages, faults) = run_with_pager("touch");
     assert!(pages > 64 << 8 && faults > 0, "{pages} pages, {faults} faults");
 }
 
 #[test]
-fn a_process_that_forks_meanwhile() {
-    restored("fork");
+fn fills_pages_across_fork() {
+    run_with_pager("fork");
 }
 
 #[test]
-fn memory_that_moves_and_goes_meanwhile() {
-    restored("change");
+fn fills_pages_across_remap_and_unmap() {
+    run_with_pager("change");
 }
 
 #[test]
-fn threads_that_all_move_their_memory_at_once() {
-    restored("race");
+fn fills_pages_across_concurrent_remaps() {
+    run_with_pager("race");
 }
 
 #[test]
-fn the_kernel_touches_missing_memory() {
-    restored("calls");
+fn fills_pages_for_syscalls() {
+    run_with_pager("calls");
 }
 
 #[test]
-fn memory_that_may_not_be_touched_yet() {
-    restored("protected");
+fn fills_protected_pages() {
+    run_with_pager("protected");
 }
 
 #[test]
-fn two_hundred_threads() {
-    restored("threads");
+fn fills_pages_for_200_threads() {
+    run_with_pager("threads");
 }
 
 #[test]
-fn several_processes() {
-    restored("processes");
+fn fills_pages_for_multiple_processes() {
+    run_with_pager("processes");
 }
 
 #[test]
-fn a_process_with_more_children_than_descriptors() {
-    have_descriptors(160);
-    restored("crowd");
+fn handles_more_children_than_descriptors() {
+    limit_descriptors(160);
+    run_with_pager("crowd");
 }
 
 #[test]
-fn a_process_that_becomes_another_program() {
-    restored("exec");
+fn handles_exec() {
+    run_with_pager("exec");
 }
 
 #[test]
-fn a_process_that_ends_at_once() {
-    restored("exit");
+fn handles_immediate_exit() {
+    run_with_pager("exit");
 }
 
 #[test]
-fn a_pager_that_is_killed_leaves_nobody_with_zeros() {
-    let mut victim = Victim::start("touch");
-    let store = victim.rob();
-    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    assert_eq!(next(&mut pager), Report::Ready);
+fn killed_pager_never_exposes_zeros() {
+    let mut subject = Subject::start("touch");
+    let store = subject.take_memory();
+    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    assert_eq!(next(&mut pager), PagerReport::Ready);
     let pager_pid = pager_process();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pager_pid), nix::sys::signal::Signal::SIGKILL)
         .expect("kill");
-    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
+    let PagerReport::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
     assert!(message.contains("killed"), "{message}");
-    victim.go();
+    subject.go();
     thread::sleep(Duration::from_millis(300));
-    assert_eq!(victim.child.try_wait().expect("wait"), None, "the process must stay blocked on its missing pages");
+    assert_eq!(
+        subject.child.try_wait().expect("wait"),
+        None,
+        "the process must stay blocked on its missing pages"
+    );
 }
 
 /// Returns the PID of our child named `dray-pager`.
@@ -134,27 +138,33 @@ fn pager_process() -> i32 {
 }
 
 #[test]
-fn what_has_no_place_is_refused() {
-    let victim = Victim::start("touch");
-    let mut store = victim.rob();
-    let pid = victim.pids[0];
+fn rejects_pages_without_mapping() {
+    let subject = Subject::start("touch");
+    let mut store = subject.take_memory();
+    let pid = subject.pids[0];
     let nowhere = 0x10_0000;
     store.write(pid.cast_unsigned(), nowhere, &[1; 4096]).expect("store");
     store
-        .set_carried(pid.cast_unsigned(), [Span { start: 0, end: 1 << 47 }].into_iter().collect())
+        .set_excluded(pid.cast_unsigned(), [Span { start: 0, end: 1 << 47 }].into_iter().collect())
         .expect("within the range limit");
-    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should reject the unmapped page") };
+    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    let PagerReport::Failed { message } = next(&mut pager) else {
+        panic!("the pager should reject the unmapped page")
+    };
     assert!(message.contains("no suitable mapping"), "{message}");
 }
 
 #[test]
-fn a_process_that_is_not_there_is_refused() {
-    let mut store = Store::create(Path::new("/tmp"), 1 << 20).expect("a store");
+fn rejects_pages_of_unknown_process() {
+    let mut store = PageStore::create(Path::new("/tmp"), 1 << 20).expect("a store");
     store.write(4711, 0x1000, &[1; 4096]).expect("store");
-    store.set_carried(4711, [Span { start: 0x1000, end: 0x2000 }].into_iter().collect()).expect("within the range limit");
+    store
+        .set_excluded(4711, [Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
+        .expect("within the range limit");
     let own = i32::try_from(std::process::id()).expect("a pid");
     let mut pager = Pager::start(store.seal().expect("seal"), vec![own]).expect("a pager");
-    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should reject the unknown process") };
+    let PagerReport::Failed { message } = next(&mut pager) else {
+        panic!("the pager should reject the unknown process")
+    };
     assert!(message.contains("4711"), "{message}");
 }

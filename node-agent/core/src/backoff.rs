@@ -6,22 +6,22 @@ use std::time::Duration;
 
 /// Returns the restart delay after the given number of consecutive exits. The delay doubles from
 /// `policy.backoff` up to `policy.backoff_max`.
-pub fn delay(policy: &RestartPolicy, ends_in_a_row: u32) -> Duration {
-    let doublings = ends_in_a_row.saturating_sub(1).min(31);
+pub fn delay(policy: &RestartPolicy, consecutive_exits: u32) -> Duration {
+    let doublings = consecutive_exits.saturating_sub(1).min(31);
     policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
 }
 
 /// Returns the end of the backoff that started at `since_ms`, in Unix milliseconds.
-pub(crate) fn restart_at_ms(policy: &RestartPolicy, ends_in_a_row: u32, since_ms: u64) -> u64 {
-    since_ms.saturating_add(u64::try_from(delay(policy, ends_in_a_row).as_millis()).unwrap_or(u64::MAX))
+pub(crate) fn restart_at_ms(policy: &RestartPolicy, consecutive_exits: u32, since_ms: u64) -> u64 {
+    since_ms.saturating_add(u64::try_from(delay(policy, consecutive_exits).as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Whether the policy restarts a container after this exit. `ill` means that the container was stopped
 /// because its health check failed.
-pub fn is_restarted(policy: &RestartPolicy, exit: &Exit, ill: bool) -> bool {
+pub fn should_restart(policy: &RestartPolicy, exit: &Exit, unhealthy: bool) -> bool {
     match policy.mode {
         RestartMode::Always => true,
-        RestartMode::OnFailure => ill || !exit.success(),
+        RestartMode::OnFailure => unhealthy || !exit.success(),
         RestartMode::Never => false,
     }
 }
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_longest() {
+    fn delay_doubles_up_to_max() {
         let policy = RestartPolicy::default();
         let seconds: Vec<u64> = (1..=8).map(|n| delay(&policy, n).as_secs()).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 60, 60]);
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn modes() {
+    fn restart_modes() {
         let exit = |code| Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
         let policy = |mode| RestartPolicy { mode, ..RestartPolicy::default() };
         let table = [
@@ -53,9 +53,9 @@ mod tests {
             (RestartMode::Never, false, false),
         ];
         for (mode, after_success, after_failure) in table {
-            assert_eq!(is_restarted(&policy(mode), &exit(0), false), after_success, "{mode:?}");
-            assert_eq!(is_restarted(&policy(mode), &exit(1), false), after_failure, "{mode:?}");
-            assert_eq!(is_restarted(&policy(mode), &exit(0), true), after_failure, "{mode:?}, unhealthy");
+            assert_eq!(should_restart(&policy(mode), &exit(0), false), after_success, "{mode:?}");
+            assert_eq!(should_restart(&policy(mode), &exit(1), false), after_failure, "{mode:?}");
+            assert_eq!(should_restart(&policy(mode), &exit(0), true), after_failure, "{mode:?}, unhealthy");
         }
     }
 }

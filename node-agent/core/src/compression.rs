@@ -11,18 +11,18 @@ use std::time::Duration;
 const PROBE_EVERY: u32 = 32;
 /// Minimum compressed throughput, in percent of the raw throughput. The margin pays for the CPU time that
 /// compression takes from tasks.
-const WORTH_PERCENT: u64 = 125;
+const MIN_SPEEDUP_PERCENT: u64 = 125;
 
 /// Whether a chunk is sent raw or compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Coding {
+pub enum ChunkEncoding {
     Raw,
     Compressed,
 }
 
 /// Chooses the encoding of each chunk from the throughput measured on one stream.
 #[derive(Debug, Clone, Default)]
-pub struct Choice {
+pub struct AdaptiveCompression {
     /// Link throughput in bytes per second, once measured.
     link: Option<u64>,
     /// Compressor throughput in input bytes per second, once measured.
@@ -30,52 +30,52 @@ pub struct Choice {
     /// Compressed size in permille of the original size.
     ratio_permille: u64,
     since_probe: u32,
-    never: bool,
+    disabled: bool,
 }
 
-impl Choice {
+impl AdaptiveCompression {
     /// Disables compression, for streams that stay on this node.
     #[must_use]
-    pub fn never() -> Self {
-        Self { never: true, ..Self::default() }
+    pub fn disabled() -> Self {
+        Self { disabled: true, ..Self::default() }
     }
 
     /// Starts from a known link throughput in bytes per second, if there is one.
     #[must_use]
-    pub fn of_link(link: Option<u64>) -> Self {
+    pub fn with_link_rate(link: Option<u64>) -> Self {
         Self { link, ..Self::default() }
     }
 
     /// Records a throughput sample. The link must have been busy for all of `took`.
-    pub fn sent(&mut self, bytes: u64, took: Duration) {
+    pub fn record_sent(&mut self, bytes: u64, took: Duration) {
         self.link = Some(mean(self.link, rate(bytes, took)));
     }
 
     /// Records the ratio and speed of compressing one chunk.
-    pub fn compressed(&mut self, from_bytes: u64, to_bytes: u64, took: Duration) {
+    pub fn record_compressed(&mut self, from_bytes: u64, to_bytes: u64, took: Duration) {
         let ratio = to_bytes.saturating_mul(1000) / from_bytes.max(1);
         self.ratio_permille = mean(self.compressor.map(|_| self.ratio_permille), ratio);
         self.compressor = Some(mean(self.compressor, rate(from_bytes, took)));
     }
 
     /// Chooses the encoding of the next chunk.
-    pub fn choose(&mut self) -> Coding {
-        let Some(link) = self.link.filter(|_| !self.never) else { return Coding::Raw };
-        if self.is_worth_it(link) {
-            return Coding::Compressed;
+    pub fn choose(&mut self) -> ChunkEncoding {
+        let Some(link) = self.link.filter(|_| !self.disabled) else { return ChunkEncoding::Raw };
+        if self.is_compression_faster(link) {
+            return ChunkEncoding::Compressed;
         }
         self.since_probe += 1;
         if self.compressor.is_none() || self.since_probe >= PROBE_EVERY {
             self.since_probe = 0;
-            return Coding::Compressed;
+            return ChunkEncoding::Compressed;
         }
-        Coding::Raw
+        ChunkEncoding::Raw
     }
 
-    fn is_worth_it(&self, link: u64) -> bool {
+    fn is_compression_faster(&self, link: u64) -> bool {
         let Some(compressor) = self.compressor else { return false };
         let through_link = link.saturating_mul(1000) / self.ratio_permille.max(1);
-        compressor.min(through_link) >= link.saturating_mul(WORTH_PERCENT) / 100
+        compressor.min(through_link) >= link.saturating_mul(MIN_SPEEDUP_PERCENT) / 100
     }
 }
 
@@ -91,35 +91,35 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Checks the chosen encoding, given rates in MB/s and the compressed size `left` in permille.
-    fn check(link: u64, compressor: u64, left: u64, expected: Coding) {
-        let mut choice = Choice::default();
-        choice.sent(link * MB, SECOND);
-        choice.compressed(compressor * MB, compressor * MB / 1000 * left, SECOND);
+    fn check(link: u64, compressor: u64, left: u64, expected: ChunkEncoding) {
+        let mut choice = AdaptiveCompression::default();
+        choice.record_sent(link * MB, SECOND);
+        choice.record_compressed(compressor * MB, compressor * MB / 1000 * left, SECOND);
         assert_eq!(choice.choose(), expected, "{link} MB/s, {compressor} MB/s, {left} permille");
     }
 
     #[test]
-    fn the_faster_way_is_taken() {
-        check(118, 500, 400, Coding::Compressed);
-        check(118, 500, 900, Coding::Raw);
-        check(1_000, 500, 100, Coding::Raw);
-        check(118, 130, 100, Coding::Raw);
-        check(10, 500, 700, Coding::Compressed);
+    fn chooses_faster_encoding() {
+        check(118, 500, 400, ChunkEncoding::Compressed);
+        check(118, 500, 900, ChunkEncoding::Raw);
+        check(1_000, 500, 100, ChunkEncoding::Raw);
+        check(118, 130, 100, ChunkEncoding::Raw);
+        check(10, 500, 700, ChunkEncoding::Compressed);
     }
 
     #[test]
-    fn nothing_is_compressed_before_the_link_is_known() {
-        assert_eq!(Choice::default().choose(), Coding::Raw);
+    fn sends_raw_until_link_is_measured() {
+        assert_eq!(AdaptiveCompression::default().choose(), ChunkEncoding::Raw);
     }
 
     #[test]
-    fn one_chunk_in_many_is_tried() {
-        let mut choice = Choice::default();
-        choice.sent(2_000 * MB, SECOND);
+    fn probes_compression_periodically() {
+        let mut choice = AdaptiveCompression::default();
+        choice.record_sent(2_000 * MB, SECOND);
         let mut tried = 0;
         for _ in 0..10 * PROBE_EVERY {
-            if choice.choose() == Coding::Compressed {
-                choice.compressed(MB, MB, Duration::from_millis(2));
+            if choice.choose() == ChunkEncoding::Compressed {
+                choice.record_compressed(MB, MB, Duration::from_millis(2));
                 tried += 1;
             }
         }

@@ -10,31 +10,31 @@ use std::time::Duration;
 const SAMPLE_BYTES: u64 = 64 << 20;
 /// Throughput that the latest connection must achieve, in percent of the previous throughput, before another
 /// is opened.
-const WORTH_PERCENT: u64 = 120;
-/// Default limit on connections. The default is further capped at one connection per `PROCESSORS_EACH` CPUs.
-const MOST: u32 = 4;
-const PROCESSORS_EACH: u32 = 2;
+const MIN_SPEEDUP_PERCENT: u64 = 120;
+/// Default limit on connections. The default is further capped at one connection per `CPUS_PER_CONNECTION` CPUs.
+const DEFAULT_MAX_CONNECTIONS: u32 = 4;
+const CPUS_PER_CONNECTION: u32 = 2;
 
 /// Decides when a transfer opens another connection.
 #[derive(Debug, Clone)]
-pub struct Connections {
+pub struct ConnectionScaler {
     open: u32,
-    most: u32,
+    max: u32,
     /// Throughput before the latest connection was opened, in bytes per second.
-    before: Option<u64>,
+    previous_rate: Option<u64>,
     bytes: u64,
     took: Duration,
 }
 
-impl Connections {
+impl ConnectionScaler {
     /// Starts with one connection. `configured` is the maximum from the node's configuration. A rate-limited
     /// transfer never uses more than one.
-    pub fn new(processors: u32, configured: Option<u32>, is_limited: bool) -> Connections {
-        let most = configured.unwrap_or((processors / PROCESSORS_EACH).clamp(1, MOST));
-        Connections {
+    pub fn new(cpus: u32, configured: Option<u32>, is_limited: bool) -> ConnectionScaler {
+        let most = configured.unwrap_or((cpus / CPUS_PER_CONNECTION).clamp(1, DEFAULT_MAX_CONNECTIONS));
+        ConnectionScaler {
             open: 1,
-            most: if is_limited { 1 } else { most },
-            before: None,
+            max: if is_limited { 1 } else { most },
+            previous_rate: None,
             bytes: 0,
             took: Duration::ZERO,
         }
@@ -42,28 +42,29 @@ impl Connections {
 
     /// Records that all open connections together sent `bytes` in `took`. Returns whether to open another
     /// connection.
-    pub fn sent(&mut self, bytes: u64, took: Duration) -> bool {
+    pub fn record_sent(&mut self, bytes: u64, took: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         self.took = self.took.saturating_add(took);
-        if self.open >= self.most || self.bytes < SAMPLE_BYTES {
+        if self.open >= self.max || self.bytes < SAMPLE_BYTES {
             return false;
         }
         let rate = rate(self.bytes, self.took);
         (self.bytes, self.took) = (0, Duration::ZERO);
-        let worth = self.before.is_none_or(|before| rate >= before.saturating_mul(WORTH_PERCENT) / 100);
+        let worth =
+            self.previous_rate.is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
         if !worth {
-            self.most = self.open;
+            self.max = self.open;
             return false;
         }
-        self.before = Some(rate);
+        self.previous_rate = Some(rate);
         self.open += 1;
         true
     }
 
     /// Records that the latest connection failed to open. No further connections are attempted.
-    pub fn failed(&mut self) {
+    pub fn record_open_failure(&mut self) {
         self.open -= 1;
-        self.most = self.open;
+        self.max = self.open;
     }
 }
 
@@ -72,17 +73,17 @@ mod tests {
     use super::*;
 
     /// Checks the final connection count, given the MB/s of one connection (`each`) and of the link.
-    fn check(mut connections: Connections, each: u64, link: u64, expected: u32) {
+    fn check(mut connections: ConnectionScaler, each: u64, link: u64, expected: u32) {
         for _ in 0..100 {
             let rate = (each * u64::from(connections.open)).min(link);
-            let _opened = connections.sent(rate * 100_000, Duration::from_millis(100));
+            let _opened = connections.record_sent(rate * 100_000, Duration::from_millis(100));
         }
         assert_eq!(connections.open, expected, "{each} MB/s per connection, {link} MB/s in total");
     }
 
     #[test]
-    fn there_are_as_many_as_make_it_faster() {
-        let of = |processors, configured, limited| Connections::new(processors, configured, limited);
+    fn adds_connections_while_throughput_improves() {
+        let of = |cpus, configured, limited| ConnectionScaler::new(cpus, configured, limited);
         // The first connection that brings no gain stays open, and is the last one opened.
         check(of(16, None, false), 600, 1_200, 3);
         check(of(16, None, false), 600, 10_000, 4);
@@ -94,15 +95,17 @@ mod tests {
     }
 
     #[test]
-    fn one_that_can_not_be_opened_is_not_tried_again() {
-        let mut connections = Connections::new(16, None, false);
-        assert!(connections.sent(SAMPLE_BYTES, Duration::from_millis(100)));
-        connections.failed();
-        assert!(!connections.sent(SAMPLE_BYTES, Duration::from_millis(100)));
+    fn stops_scaling_after_open_failure() {
+        let mut connections = ConnectionScaler::new(16, None, false);
+        assert!(connections.record_sent(SAMPLE_BYTES, Duration::from_millis(100)));
+        connections.record_open_failure();
+        assert!(!connections.record_sent(SAMPLE_BYTES, Duration::from_millis(100)));
     }
 
     #[test]
-    fn little_says_nothing() {
-        assert!(!Connections::new(16, None, false).sent(SAMPLE_BYTES - 1, Duration::from_millis(1)));
+    fn ignores_small_samples() {
+        assert!(
+            !ConnectionScaler::new(16, None, false).record_sent(SAMPLE_BYTES - 1, Duration::from_millis(1))
+        );
     }
 }

@@ -19,45 +19,45 @@ mod estimate;
 mod reason;
 mod rules;
 
-pub use estimate::{Estimate, Files, Measured, Part};
-pub use rules::Rules;
+pub use estimate::{FileMeasurement, FreezeEstimate, PayloadKind, RoundMeasurement};
+pub use rules::PrecopyPolicy;
 
 use crate::rate::{bytes, time};
-use estimate::Speeds;
+use estimate::Rates;
 use std::borrow::Cow;
 use std::time::Duration;
 
 /// Minimum freeze time that another round must save once the downtime budget is met.
-const GAIN_MIN: Duration = Duration::from_millis(3);
+const MIN_ROUND_GAIN: Duration = Duration::from_millis(3);
 /// Maximum number of extra rounds that shorten a freeze which already fits the downtime budget.
-const POLISH_ROUNDS_MAX: u32 = 4;
+const MAX_EXTRA_ROUNDS: u32 = 4;
 /// A round makes progress if the remaining data shrinks to this percentage of the previous round's.
 const SHRINK_PERCENT: u32 = 85;
 /// CPU quota at each throttle step, in permille of the task's unthrottled usage.
-const LADDER: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
+const THROTTLE_STEPS: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
 /// Time and number of rounds without progress at the last throttle step after which the migration is
 /// canceled.
 const STUCK_TIME: Duration = Duration::from_secs(10);
 const STUCK_ROUNDS: u32 = 3;
 /// Bandwidth assumed until the first measurement, in bytes per second (1 Gbit/s).
-pub const BANDWIDTH_ASSUMED: u64 = 125_000_000;
+pub const ASSUMED_BANDWIDTH: u64 = 125_000_000;
 /// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured.
-pub const FIXED_ASSUMED: Duration = Duration::from_millis(50);
+pub const ASSUMED_FREEZE_OVERHEAD: Duration = Duration::from_millis(50);
 /// Minimum time between throttle steps when files dominate. A file written in the last second must be read
 /// again even if it has not changed since, so the effect of throttling only shows after that second.
-const FILES_STEP: Duration = Duration::from_millis(1500);
+const FILES_THROTTLE_INTERVAL: Duration = Duration::from_millis(1500);
 /// Pause between rounds that mostly read files.
 const FILES_PAUSE: Duration = Duration::from_millis(100);
 /// Pause between rounds while a task waits for its migration group.
-const WAIT_PAUSE: Duration = Duration::from_millis(50);
+const GROUP_WAIT_PAUSE: Duration = Duration::from_millis(50);
 /// Pause between rounds that find few changes.
-const PAUSE: Duration = Duration::from_millis(2);
+const ROUND_PAUSE: Duration = Duration::from_millis(2);
 /// How long past its own timeout a task waits for its migration group.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
 
 /// Whether the source may freeze the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
+pub enum FreezePermission {
     /// Freeze as soon as pre-copy has converged.
     WhenReady,
     /// Don't freeze yet: other tasks in the migration group aren't ready.
@@ -69,21 +69,19 @@ pub enum Leave {
 
 /// The next step of the pre-copy loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PrecopyAction {
     /// Send the pending data, then scan again.
     Send {
         /// Minimum time between the previous scan and the next.
         pause: Duration,
     },
-    /// Reduce the task's CPU quota, then continue as for [`Verdict::Send`].
+    /// Reduce the task's CPU quota, then continue as for [`PrecopyAction::Send`].
     Throttle {
         /// The new quota, in permille of the task's unthrottled CPU usage.
         permille: u32,
     },
     /// Send nothing for the duration of `pause`.
-    Rest {
-        pause: Duration,
-    },
+    Idle { pause: Duration },
     /// Freeze the task: the remaining data fits the downtime budget.
     Freeze,
     /// Freeze the task even though the remaining data exceeds the downtime budget.
@@ -94,30 +92,30 @@ pub enum Verdict {
 
 /// The next pre-copy step, with the reason and the estimate behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decision {
-    pub verdict: Verdict,
+pub struct PrecopyDecision {
+    pub action: PrecopyAction,
     /// Whether the task could be frozen within its downtime budget now.
     pub converged: bool,
     /// Human-readable reason for the decision.
     pub reason: Cow<'static, str>,
-    pub estimate: Estimate,
+    pub estimate: FreezeEstimate,
 }
 
-type Judged = (Verdict, Cow<'static, str>);
+type ActionWithReason = (PrecopyAction, Cow<'static, str>);
 
 /// Drives the pre-copy rounds of one migration until the task can be frozen.
 #[derive(Debug, Clone)]
-pub struct Converge {
-    rules: Rules,
-    speeds: Speeds,
+pub struct PrecopyController {
+    rules: PrecopyPolicy,
+    speeds: Rates,
     /// Time to send the remaining data, as estimated at the previous scan.
-    before: Option<Duration>,
-    polished: u32,
+    previous_remaining: Option<Duration>,
+    extra_rounds: u32,
     /// Number of throttle steps applied so far.
-    steps: usize,
+    throttle_steps: usize,
     /// Elapsed time at the latest throttle step or, before the first step, when the remaining data stopped
     /// shrinking.
-    stepped: Option<Duration>,
+    stepped_at: Option<Duration>,
     progress: Option<Progress>,
     /// Whether further throttling has been found to cost more than it saves.
     is_throttling_futile: bool,
@@ -126,23 +124,23 @@ pub struct Converge {
 /// The latest round in which the remaining data shrank at the last throttle step.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
-    left: Duration,
+    remaining: Duration,
     at: Duration,
     rounds_since: u32,
 }
 
-impl Converge {
+impl PrecopyController {
     /// Creates a controller. `bandwidth` is the rate measured by an earlier migration to the same node, if
     /// any.
-    pub fn new(rules: Rules, bandwidth: Option<u64>) -> Converge {
-        let speeds = Speeds::new(bandwidth.unwrap_or(BANDWIDTH_ASSUMED));
-        Converge {
+    pub fn new(rules: PrecopyPolicy, bandwidth: Option<u64>) -> PrecopyController {
+        let speeds = Rates::new(bandwidth.unwrap_or(ASSUMED_BANDWIDTH));
+        PrecopyController {
             rules,
             speeds,
-            before: None,
-            polished: 0,
-            steps: 0,
-            stepped: None,
+            previous_remaining: None,
+            extra_rounds: 0,
+            throttle_steps: 0,
+            stepped_at: None,
             progress: None,
             is_throttling_futile: false,
         }
@@ -154,183 +152,205 @@ impl Converge {
     }
 
     /// Estimated bandwidth capped by the rate limit, in bytes per second.
-    pub fn speed(&self) -> u64 {
+    pub fn effective_bandwidth(&self) -> u64 {
         self.speeds.limited(self.rules.limit)
     }
 
     /// Whether data is copied while the task runs (pre-copy), as opposed to stop-and-copy.
-    pub fn has_rounds(&self) -> bool {
-        self.rules.rounds
+    pub fn is_precopy(&self) -> bool {
+        self.rules.precopy
     }
 
     /// Returns the error message for a migration that timed out before the data in `measured` was sent.
-    pub fn not_converged(&self, measured: &Measured) -> String {
+    pub fn not_converged_message(&self, measured: &RoundMeasurement) -> String {
         reason::not_converged(self.rules.budget, measured, &self.estimate(measured))
     }
 
     /// Maximum duration of the pre-copy phase.
-    pub fn within(&self) -> Duration {
-        self.rules.within
+    pub fn timeout(&self) -> Duration {
+        self.rules.timeout
     }
 
     /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a round that
     /// runs past the timeout.
-    pub fn is_called_off(&self) -> bool {
+    pub fn cancels_on_timeout(&self) -> bool {
         !self.rules.force
     }
 
     /// Number of bytes that can be sent within the downtime budget, given a `fixed` freeze overhead.
-    pub fn room_bytes(&self, fixed: Duration) -> u64 {
-        bytes(self.speed(), self.room(fixed))
+    pub fn budget_bytes(&self, fixed: Duration) -> u64 {
+        bytes(self.effective_bandwidth(), self.send_budget(fixed))
     }
 
     /// Decides the next step after a scan for changed memory and files.
-    pub fn next(&mut self, measured: &Measured, leave: Leave) -> Decision {
-        self.speeds.learn(measured);
+    pub fn next(&mut self, measured: &RoundMeasurement, permission: FreezePermission) -> PrecopyDecision {
+        self.speeds.update(measured);
         let estimate = self.estimate(measured);
-        let converged = !self.rules.rounds || self.fits(&estimate) || self.went_once();
-        let (verdict, reason) = self.decide(measured, leave, &estimate, converged);
+        let converged = !self.rules.precopy || self.fits(&estimate) || self.is_single_round_done();
+        let (action, reason) = self.decide(measured, permission, &estimate, converged);
         self.progress = self.progress.filter(|_| !converged);
-        self.before = Some(estimate.left());
-        let estimate = Estimate { throttle_permille: self.permille(), ..estimate };
-        Decision { verdict, converged, reason, estimate }
+        self.previous_remaining = Some(estimate.remaining());
+        let estimate = FreezeEstimate { throttle_permille: self.permille(), ..estimate };
+        PrecopyDecision { action, converged, reason, estimate }
     }
 
-    fn estimate(&self, measured: &Measured) -> Estimate {
+    fn estimate(&self, measured: &RoundMeasurement) -> FreezeEstimate {
         let estimate = self.speeds.estimate(measured, self.rules.limit);
-        Estimate { throttle_permille: self.permille(), ..estimate }
+        FreezeEstimate { throttle_permille: self.permille(), ..estimate }
     }
 
     fn permille(&self) -> u32 {
-        self.steps.checked_sub(1).and_then(|step| LADDER.get(step)).copied().unwrap_or(1000)
+        self.throttle_steps.checked_sub(1).and_then(|step| THROTTLE_STEPS.get(step)).copied().unwrap_or(1000)
     }
 
     /// Whether the remaining data can be sent within the downtime budget. The fixed overhead is only an
     /// estimate and no round can reduce it, so the remaining data always gets at least a quarter of the
     /// budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
-    fn fits(&self, estimate: &Estimate) -> bool {
-        estimate.left() <= self.room(estimate.fixed)
-            || (self.is_throttling_futile && estimate.left() <= estimate.fixed)
+    fn fits(&self, estimate: &FreezeEstimate) -> bool {
+        estimate.remaining() <= self.send_budget(estimate.fixed)
+            || (self.is_throttling_futile && estimate.remaining() <= estimate.fixed)
     }
 
     /// Whether a throttle step takes a larger share of the task's CPU than it can save of the freeze time.
     /// Applies only if the fixed overhead dominates the freeze and uses up the budget by itself. Otherwise,
     /// meeting the user's budget is worth the throttling.
-    fn is_futile(&self, permille: u32, estimate: &Estimate) -> bool {
-        let (left, fixed) = (estimate.left(), estimate.fixed);
+    fn is_futile(&self, permille: u32, estimate: &FreezeEstimate) -> bool {
+        let (left, fixed) = (estimate.remaining(), estimate.fixed);
         fixed >= self.rules.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
     }
 
-    fn room(&self, fixed: Duration) -> Duration {
+    fn send_budget(&self, fixed: Duration) -> Duration {
         let budget = self.rules.budget;
         budget.saturating_sub(fixed).max(budget / 4).max(fixed / 8)
     }
 
-    fn went_once(&self) -> bool {
-        self.rules.once && self.before.is_some()
+    fn is_single_round_done(&self) -> bool {
+        self.rules.single_round && self.previous_remaining.is_some()
     }
 
-    fn decide(&mut self, measured: &Measured, leave: Leave, estimate: &Estimate, fits: bool) -> Judged {
-        if !self.rules.rounds && leave != Leave::Wait {
-            return (Verdict::Freeze, "the policy requires stop-and-copy".into());
+    fn decide(
+        &mut self,
+        measured: &RoundMeasurement,
+        permission: FreezePermission,
+        estimate: &FreezeEstimate,
+        fits: bool,
+    ) -> ActionWithReason {
+        if !self.rules.precopy && permission != FreezePermission::Wait {
+            return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
-        match leave {
-            Leave::Now => (Verdict::Freeze, "the scheduler requested the freeze".into()),
-            Leave::Wait => self.wait(measured, estimate, fits),
-            Leave::WhenReady if measured.elapsed >= self.rules.within => self.time_is_up(measured, fits),
-            Leave::WhenReady if self.went_once() => {
-                (Verdict::Freeze, "the remaining memory follows by post-copy".into())
+        match permission {
+            FreezePermission::Now => (PrecopyAction::Freeze, "the scheduler requested the freeze".into()),
+            FreezePermission::Wait => self.wait(measured, estimate, fits),
+            FreezePermission::WhenReady if measured.elapsed >= self.rules.timeout => {
+                self.on_timeout(measured, fits)
             }
-            Leave::WhenReady if fits => self.polish(measured, estimate),
-            Leave::WhenReady => self.shrink(measured, estimate),
+            FreezePermission::WhenReady if self.is_single_round_done() => {
+                (PrecopyAction::Freeze, "the remaining memory follows by post-copy".into())
+            }
+            FreezePermission::WhenReady if fits => self.shorten_freeze(measured, estimate),
+            FreezePermission::WhenReady => self.shrink(measured, estimate),
         }
     }
 
-    fn time_is_up(&self, measured: &Measured, fits: bool) -> Judged {
+    fn on_timeout(&self, measured: &RoundMeasurement, fits: bool) -> ActionWithReason {
         match (fits, self.rules.force) {
-            (true, _) => (Verdict::Freeze, "timed out, but the remaining data fits the downtime budget".into()),
-            (false, true) => {
-                (Verdict::Force, "timed out, and the policy forces the freeze".into())
+            (true, _) => {
+                (PrecopyAction::Freeze, "timed out, but the remaining data fits the downtime budget".into())
             }
-            (false, false) => (Verdict::Cancel, self.not_converged(measured).into()),
+            (false, true) => (PrecopyAction::Force, "timed out, and the policy forces the freeze".into()),
+            (false, false) => (PrecopyAction::Cancel, self.not_converged_message(measured).into()),
         }
     }
 
     /// Decides whether another round is worthwhile once the remaining data fits the downtime budget.
-    fn polish(&mut self, measured: &Measured, estimate: &Estimate) -> Judged {
+    fn shorten_freeze(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
         let pending = measured.pending_bytes();
         let round = time(pending, estimate.bandwidth);
         let after = time(bytes(estimate.dirty_rate, round).min(pending), estimate.bandwidth);
-        if round - after < GAIN_MIN || self.polished >= POLISH_ROUNDS_MAX {
-            return (Verdict::Freeze, "the remaining data fits the downtime budget".into());
+        if round - after < MIN_ROUND_GAIN || self.extra_rounds >= MAX_EXTRA_ROUNDS {
+            return (PrecopyAction::Freeze, "the remaining data fits the downtime budget".into());
         }
-        self.polished += 1;
-        (Verdict::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
+        self.extra_rounds += 1;
+        (PrecopyAction::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
     }
 
-    fn shrink(&mut self, measured: &Measured, estimate: &Estimate) -> Judged {
-        let send = Verdict::Send { pause: PAUSE };
-        let Some(before) = self.before else { return (send, "first pre-copy round".into()) };
-        let left = estimate.left();
-        if self.is_called_off() && self.steps == LADDER.len() && self.is_stuck(left, measured.elapsed) {
-            return (Verdict::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
+    fn shrink(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
+        let send = PrecopyAction::Send { pause: ROUND_PAUSE };
+        let Some(before) = self.previous_remaining else { return (send, "first pre-copy round".into()) };
+        let left = estimate.remaining();
+        if self.cancels_on_timeout()
+            && self.throttle_steps == THROTTLE_STEPS.len()
+            && self.is_stuck(left, measured.elapsed)
+        {
+            return (PrecopyAction::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
         }
         let keeps_up = measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
             return (send, "the remaining data is shrinking".into());
         }
-        let since = *self.stepped.get_or_insert(measured.elapsed);
-        let files = estimate.most() == Part::Files;
-        if files && measured.elapsed < since + FILES_STEP {
-            let send = Verdict::Send { pause: FILES_PAUSE };
+        let since = *self.stepped_at.get_or_insert(measured.elapsed);
+        let files = estimate.dominant_payload() == PayloadKind::Files;
+        if files && measured.elapsed < since + FILES_THROTTLE_INTERVAL {
+            let send = PrecopyAction::Send { pause: FILES_PAUSE };
             return (send, "recently written files must be read again".into());
         }
-        match LADDER.get(self.steps) {
+        match THROTTLE_STEPS.get(self.throttle_steps) {
             Some(permille) if self.is_futile(*permille, estimate) => {
                 self.is_throttling_futile = true;
                 (send, "throttling would cost more CPU than it saves in freeze time".into())
             }
             Some(permille) => {
-                self.steps += 1;
-                self.stepped = Some(measured.elapsed);
+                self.throttle_steps += 1;
+                self.stepped_at = Some(measured.elapsed);
                 (
-                    Verdict::Throttle { permille: *permille },
+                    PrecopyAction::Throttle { permille: *permille },
                     "the remaining data is not shrinking; throttling the task".into(),
                 )
             }
             None => {
-                let pause = if files { FILES_PAUSE } else { PAUSE };
+                let pause = if files { FILES_PAUSE } else { ROUND_PAUSE };
                 let reason = "the remaining data is not shrinking, and the task is fully throttled";
-                (Verdict::Send { pause }, reason.into())
+                (PrecopyAction::Send { pause }, reason.into())
             }
         }
     }
 
     /// Records a round at the last throttle step. Returns whether such rounds have stopped making progress.
-    fn is_stuck(&mut self, left: Duration, now: Duration) -> bool {
+    fn is_stuck(&mut self, remaining: Duration, now: Duration) -> bool {
         let progress = match self.progress {
-            Some(last) if left > last.left * SHRINK_PERCENT / 100 => {
+            Some(last) if remaining > last.remaining * SHRINK_PERCENT / 100 => {
                 Progress { rounds_since: last.rounds_since + 1, ..last }
             }
-            Some(_) | None => Progress { left, at: now, rounds_since: 0 },
+            Some(_) | None => Progress { remaining, at: now, rounds_since: 0 },
         };
         self.progress = Some(progress);
         progress.rounds_since >= STUCK_ROUNDS && now >= progress.at + STUCK_TIME
     }
 
-    fn wait(&mut self, measured: &Measured, estimate: &Estimate, fits: bool) -> Judged {
-        if measured.elapsed >= self.rules.within.saturating_add(GROUP_GRACE) {
-            return (Verdict::Cancel, "timed out waiting for the migration group".into());
+    fn wait(
+        &mut self,
+        measured: &RoundMeasurement,
+        estimate: &FreezeEstimate,
+        fits: bool,
+    ) -> ActionWithReason {
+        if measured.elapsed >= self.rules.timeout.saturating_add(GROUP_GRACE) {
+            return (PrecopyAction::Cancel, "timed out waiting for the migration group".into());
         }
-        if !self.rules.rounds {
-            return (Verdict::Rest { pause: WAIT_PAUSE }, "waiting for the migration group".into());
+        if !self.rules.precopy {
+            return (
+                PrecopyAction::Idle { pause: GROUP_WAIT_PAUSE },
+                "waiting for the migration group".into(),
+            );
         }
-        let time_is_up = measured.elapsed >= self.rules.within;
-        if fits || self.went_once() || self.rules.force && time_is_up {
-            return (Verdict::Send { pause: WAIT_PAUSE }, "waiting for the migration group".into());
+        let timed_out = measured.elapsed >= self.rules.timeout;
+        if fits || self.is_single_round_done() || self.rules.force && timed_out {
+            return (
+                PrecopyAction::Send { pause: GROUP_WAIT_PAUSE },
+                "waiting for the migration group".into(),
+            );
         }
-        if time_is_up {
-            return self.time_is_up(measured, fits);
+        if timed_out {
+            return self.on_timeout(measured, fits);
         }
         self.shrink(measured, estimate)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// A node's disk usage limits, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules {
+pub struct DiskLimits {
     /// Maximum disk usage of one container.
     pub container_bytes: u64,
     /// Disk space to keep free.
@@ -14,21 +14,25 @@ pub struct Rules {
 
 /// The result of one disk usage scan.
 #[derive(Debug)]
-pub struct Look<Container> {
+pub struct DiskUsage<Container> {
     pub free_bytes: u64,
     /// Bytes that each container has written outside its volumes.
     pub written_bytes: BTreeMap<Container, u64>,
 }
 
-impl Rules {
+impl DiskLimits {
     /// Whether free space has dropped enough since the last scan to measure the containers again.
-    pub fn is_worth_a_look(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
+    pub fn needs_rescan(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
         let step = (self.container_bytes.min(self.reserve_bytes) / 8).max(1 << 20);
         free_bytes_then.saturating_sub(free_bytes) >= step
     }
 
     /// Returns the containers to kill, each with a user-facing reason.
-    pub fn offenders<'l, C: Ord>(&self, before: &Look<C>, now: &'l Look<C>) -> Vec<(&'l C, String)> {
+    pub fn offenders<'l, C: Ord>(
+        &self,
+        before: &DiskUsage<C>,
+        now: &'l DiskUsage<C>,
+    ) -> Vec<(&'l C, String)> {
         let reason = |container: &'l C, why: &str| {
             let mib = now.written_bytes[container].div_ceil(1 << 20);
             (
@@ -38,7 +42,8 @@ impl Rules {
                 ),
             )
         };
-        let limit = format!("the node's limit is {} MiB (`limits.container_files`)", self.container_bytes >> 20);
+        let limit =
+            format!("the node's limit is {} MiB (`limits.container_files`)", self.container_bytes >> 20);
         let above = now.written_bytes.iter().filter(|(_, bytes)| **bytes > self.container_bytes);
         let mut offenders: Vec<_> = above.map(|(container, _)| reason(container, &limit)).collect();
         // A container that was already over the limit at the previous scan could not be killed, and frees no
@@ -46,7 +51,7 @@ impl Rules {
         let is_stuck =
             |one: &C| before.written_bytes.get(one).is_some_and(|bytes| *bytes > self.container_bytes);
         if offenders.iter().all(|(one, _)| is_stuck(one)) {
-            let filling = self.filling(before, now).filter(|one| !is_stuck(one));
+            let filling = self.fastest_growing(before, now).filter(|one| !is_stuck(one));
             offenders.extend(filling.map(|one| reason(one, "the node's disk is nearly full")));
         }
         offenders
@@ -54,7 +59,7 @@ impl Rules {
 
     /// Returns the fastest-growing large container once half of the disk reserve is used up. Returns `None`
     /// if something other than large containers is filling the disk.
-    fn filling<'l, C: Ord>(&self, before: &Look<C>, now: &'l Look<C>) -> Option<&'l C> {
+    fn fastest_growing<'l, C: Ord>(&self, before: &DiskUsage<C>, now: &'l DiskUsage<C>) -> Option<&'l C> {
         let grown =
             |one: &C| now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0));
         let large = now.written_bytes.keys().filter(|one| now.written_bytes[one] > self.reserve_bytes);
@@ -88,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ballast_is_given_up_for_a_migration_and_never_causes_pressure() {
+    fn ballast_yields_to_migration_and_causes_no_pressure() {
         for (is_leaving, free_bytes, expected) in
             [(true, 0, Some(0)), (false, 0, None), (false, 124, None), (false, 125, Some(25))]
         {
@@ -97,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_pressure_ends_later_than_it_begins() {
+    fn disk_pressure_has_hysteresis() {
         for (before, free_bytes, expected) in
             [(false, 100, false), (false, 99, true), (true, 124, true), (true, 125, false)]
         {
@@ -106,23 +111,33 @@ mod tests {
     }
 
     #[test]
-    fn only_who_takes_too_much_is_ended() {
-        let rules = Rules { container_bytes: 100, reserve_bytes: 10 };
-        let look =
-            |free_bytes, [a, b]: [u64; 2]| Look { free_bytes, written_bytes: [('a', a), ('b', b)].into() };
-        let ended =
+    fn kills_only_offenders() {
+        let rules = DiskLimits { container_bytes: 100, reserve_bytes: 10 };
+        let usage = |free_bytes, [a, b]: [u64; 2]| DiskUsage {
+            free_bytes,
+            written_bytes: [('a', a), ('b', b)].into(),
+        };
+        let killed =
             |before, now| rules.offenders(&before, &now).iter().map(|(one, _)| *one).collect::<String>();
-        assert_eq!(ended(look(4, [90, 20]), look(3, [91, 20])), "", "small growth on an already full disk");
-        assert_eq!(ended(look(50, [101, 20]), look(4, [101, 66])), "ab", "the first container can't be killed");
+        assert_eq!(
+            killed(usage(4, [90, 20]), usage(3, [91, 20])),
+            "",
+            "small growth on an already full disk"
+        );
+        assert_eq!(
+            killed(usage(50, [101, 20]), usage(4, [101, 66])),
+            "ab",
+            "the first container can't be killed"
+        );
         for (case, now, expected) in [
-            ("at the limit", look(40, [100, 20]), ""),
-            ("above the limit", look(39, [101, 20]), "a"),
-            ("killing one frees enough space", look(0, [101, 59]), "a"),
-            ("the smaller one fills the disk", look(4, [91, 65]), "b"),
-            ("half of the reserve is left", look(5, [90, 65]), ""),
-            ("something else fills the disk", look(0, [91, 21]), ""),
+            ("at the limit", usage(40, [100, 20]), ""),
+            ("above the limit", usage(39, [101, 20]), "a"),
+            ("killing one frees enough space", usage(0, [101, 59]), "a"),
+            ("the smaller one fills the disk", usage(4, [91, 65]), "b"),
+            ("half of the reserve is left", usage(5, [90, 65]), ""),
+            ("something else fills the disk", usage(0, [91, 21]), ""),
         ] {
-            assert_eq!(ended(look(50, [90, 20]), now), expected, "{case}");
+            assert_eq!(killed(usage(50, [90, 20]), now), expected, "{case}");
         }
     }
 }

@@ -19,12 +19,12 @@ use std::time::Duration;
 
 /// Returns when a lease expires, on the same clock as `sent_ms`, the send time of the last acknowledged
 /// heartbeat.
-pub fn ends_ms(lease: Duration, sent_ms: u64) -> u64 {
+pub fn expiry_ms(lease: Duration, sent_ms: u64) -> u64 {
     sent_ms.saturating_add(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Whether the lease is in its last quarter, when the agent must query the other nodes about the leader.
-pub fn is_doubtful(lease: Duration, remaining: Duration) -> bool {
+pub fn is_expiring(lease: Duration, remaining: Duration) -> bool {
     !remaining.is_zero() && remaining <= lease / 4
 }
 
@@ -32,11 +32,11 @@ pub fn is_doubtful(lease: Duration, remaining: Duration) -> bool {
 ///
 /// `answers` has one entry per *other* node: `None` if the node didn't respond, otherwise the time since its
 /// last contact with a leader, if it ever had one.
-pub fn is_outage(lease: Duration, answers: &[Option<Option<Duration>>]) -> bool {
-    let all = answers.len() + 1;
-    let reached = answers.iter().flatten().count() + 1;
+pub fn is_outage(lease: Duration, responses: &[Option<Option<Duration>>]) -> bool {
+    let all = responses.len() + 1;
+    let reached = responses.iter().flatten().count() + 1;
     let silent = |age: &Option<Duration>| age.is_none_or(|age| age >= lease / 4 * 3);
-    2 * reached > all && answers.iter().flatten().all(silent)
+    2 * reached > all && responses.iter().flatten().all(silent)
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_takes_more_than_half_of_the_nodes_and_no_dissent() {
+    fn outage_requires_unanimous_quorum() {
         let lease = Duration::from_secs(10);
         let (old, new) = (Some(Some(Duration::from_millis(7_500))), Some(Some(Duration::from_secs(7))));
         let table: [(&[Option<Option<Duration>>], bool); 7] = [
@@ -62,16 +62,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_has_run_out_is_not_in_doubt() {
+    fn expired_lease_is_not_expiring() {
         let lease = Duration::from_secs(8);
-        let doubtful = |seconds| is_doubtful(lease, Duration::from_secs(seconds));
-        assert_eq!([0, 1, 2, 3, 8].map(doubtful), [false, true, true, false, false]);
+        let expiring = |seconds| is_expiring(lease, Duration::from_secs(seconds));
+        assert_eq!([0, 1, 2, 3, 8].map(expiring), [false, true, true, false, false]);
     }
 
     #[test]
-    fn a_lease_counts_from_when_the_heartbeat_was_sent() {
+    fn lease_starts_at_heartbeat_send_time() {
         let lease = Duration::from_secs(10);
-        assert_eq!(ends_ms(lease, 1_000), 11_000);
-        assert_eq!(ends_ms(Duration::MAX, 1_000), u64::MAX);
+        assert_eq!(expiry_ms(lease, 1_000), 11_000);
+        assert_eq!(expiry_ms(Duration::MAX, 1_000), u64::MAX);
     }
 }

@@ -15,30 +15,30 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Initial probe interval for a container that has just started.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A container's health, as derived from its probe results.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Standing {
+pub enum HealthStatus {
     /// The container can serve requests. A container without probes is always ready.
     #[default]
     Ready,
     /// The container runs, but can't serve requests now.
     Unready {
         /// Human-readable reason.
-        why: String,
+        reason: String,
     },
     /// The container has reached its failure threshold and must be restarted.
-    Ill {
+    Unhealthy {
         /// Human-readable reason.
-        why: String,
+        reason: String,
     },
 }
 
 /// The probes of a container, from its manifest or its image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Probes {
+pub struct ContainerProbes {
     /// The readiness probe.
     pub ready: Option<Probe>,
     /// The liveness probe. Without one, `ready` also decides about restarts, unless `readiness_only` is set.
@@ -47,149 +47,150 @@ pub struct Probes {
     pub readiness_only: bool,
 }
 
-impl Probes {
+impl ContainerProbes {
     /// The probes of a container whose image has this HEALTHCHECK.
-    pub fn of_container(container: &Container, image: Option<Probe>) -> Probes {
+    pub fn of_container(container: &Container, image: Option<Probe>) -> ContainerProbes {
         let own = container.healthcheck.as_ref().map(|health| match health {
             Health::Off => None,
             Health::Probe(probe) => Some(probe.clone()),
         });
         let live = container.liveness_probe.clone();
         match container.readiness_probe.clone() {
-            None => Probes { ready: own.unwrap_or(image), live, readiness_only: false },
-            ready @ Some(_) => Probes { ready, live: live.or(own.flatten()), readiness_only: true },
+            None => ContainerProbes { ready: own.unwrap_or(image), live, readiness_only: false },
+            ready @ Some(_) => ContainerProbes { ready, live: live.or(own.flatten()), readiness_only: true },
         }
     }
 }
 
 /// Distinguishes the readiness probe from the liveness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ProbeKind {
     /// Decides whether the container can serve requests.
-    Ready,
+    Readiness,
     /// Decides whether the container must be restarted.
-    Live,
+    Liveness,
 }
 
 /// A probe that failed or got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct ProbeFailure {
     /// Description that is identical for repeats of the same failure, such as `HTTP 503 from :8080/healthz`.
-    pub what: String,
+    pub summary: String,
     /// Output of an exec probe, or empty. A change in output alone doesn't count as a new failure reason.
-    pub said: String,
+    pub output: String,
 }
 
 /// The accumulated results of one probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Count {
+pub struct ProbeState {
     /// Whether the probe has ever succeeded.
     pub succeeded: bool,
     /// Number of consecutive failures, excluding those in the start period before the first success.
     pub failures: u32,
     /// The latest failure. Cleared by a success.
-    pub failure: Option<Failure>,
+    pub failure: Option<ProbeFailure>,
 }
 
 /// The results of all of a container's probes since it started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkup {
+pub struct ProbeResults {
     /// When the container started, in Unix milliseconds.
     pub since_ms: u64,
-    /// State of the readiness probe, [`Probes::ready`].
-    pub ready: Count,
-    /// State of the liveness probe, [`Probes::live`].
-    pub live: Count,
+    /// State of the readiness probe, [`ContainerProbes::ready`].
+    pub ready: ProbeState,
+    /// State of the liveness probe, [`ContainerProbes::live`].
+    pub live: ProbeState,
 }
 
 /// A container's persisted health. Survives agent restarts and migrates with the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    pub checkup: Checkup,
+pub struct HealthRecord {
+    pub results: ProbeResults,
     /// The health status derived from the probe results.
-    pub standing: Standing,
+    pub status: HealthStatus,
     /// Whether the container is an unhealthy sidecar that restarts on its own, which only makes its task
     /// unready.
     pub restarts_alone: bool,
 }
 
-impl Record {
+impl HealthRecord {
     /// Creates a record from probe results. `separately` means that the container is a sidecar that can
     /// restart without its task.
-    pub fn new(checkup: &Checkup, probes: &Probes, separately: bool) -> Record {
-        let (standing, restarts_alone) = match checkup.standing(probes) {
-            Standing::Ill { why } if separately => (Standing::Unready { why }, true),
-            standing @ (Standing::Ready | Standing::Unready { .. } | Standing::Ill { .. }) => {
-                (standing, false)
+    pub fn new(checkup: &ProbeResults, probes: &ContainerProbes, separately: bool) -> HealthRecord {
+        let (status, restarts_alone) = match checkup.status(probes) {
+            HealthStatus::Unhealthy { reason } if separately => (HealthStatus::Unready { reason }, true),
+            status
+            @ (HealthStatus::Ready | HealthStatus::Unready { .. } | HealthStatus::Unhealthy { .. }) => {
+                (status, false)
             }
         };
-        Record { checkup: checkup.clone(), standing, restarts_alone }
+        HealthRecord { results: checkup.clone(), status, restarts_alone }
     }
 }
 
-impl Standing {
+impl HealthStatus {
     /// Whether the container must be restarted.
-    pub fn is_ill(&self) -> bool {
+    pub fn is_unhealthy(&self) -> bool {
         match self {
-            Standing::Ill { .. } => true,
-            Standing::Ready | Standing::Unready { .. } => false,
+            HealthStatus::Unhealthy { .. } => true,
+            HealthStatus::Ready | HealthStatus::Unready { .. } => false,
         }
     }
 
     /// Returns why the container is not ready, or `None` if it is ready.
-    pub fn why_not(&self) -> Option<&str> {
+    pub fn unready_reason(&self) -> Option<&str> {
         match self {
-            Standing::Ready => None,
-            Standing::Unready { why } | Standing::Ill { why } => Some(why),
+            HealthStatus::Ready => None,
+            HealthStatus::Unready { reason } | HealthStatus::Unhealthy { reason } => Some(reason),
         }
     }
 }
 
-impl Probes {
+impl ContainerProbes {
     /// Returns the probe of the given kind, if the container has one.
-    pub fn of(&self, role: Role) -> Option<&Probe> {
-        match role {
-            Role::Ready => self.ready.as_ref(),
-            Role::Live => self.live.as_ref(),
+    pub fn get(&self, kind: ProbeKind) -> Option<&Probe> {
+        match kind {
+            ProbeKind::Readiness => self.ready.as_ref(),
+            ProbeKind::Liveness => self.live.as_ref(),
         }
     }
 }
 
-impl Checkup {
+impl ProbeResults {
     /// Creates empty results for a container that has just started.
-    pub fn begin(since_ms: u64) -> Checkup {
-        Checkup { since_ms, ..Checkup::default() }
+    pub fn new(since_ms: u64) -> ProbeResults {
+        ProbeResults { since_ms, ..ProbeResults::default() }
     }
 
     /// Creates results for an already running container with no recorded health. Assumes that its probes have
     /// succeeded.
-    pub fn resume(since_ms: u64) -> Checkup {
-        let count = Count { succeeded: true, ..Count::default() };
-        Checkup { since_ms, ready: count.clone(), live: count }
+    pub fn resume(since_ms: u64) -> ProbeResults {
+        let count = ProbeState { succeeded: true, ..ProbeState::default() };
+        ProbeResults { since_ms, ready: count.clone(), live: count }
     }
 
     /// Returns the state of the probe of the given kind.
-    pub fn of(&self, role: Role) -> &Count {
-        match role {
-            Role::Ready => &self.ready,
-            Role::Live => &self.live,
+    pub fn get(&self, kind: ProbeKind) -> &ProbeState {
+        match kind {
+            ProbeKind::Readiness => &self.ready,
+            ProbeKind::Liveness => &self.live,
         }
     }
 
     /// Records the result of one probe attempt.
-    pub fn hear(&mut self, role: Role, probe: &Probe, answer: Result<(), Failure>, now_ms: u64) {
-        let starts = self.ran(now_ms) < probe.start_period;
-        let count = match role {
-            Role::Ready => &mut self.ready,
-            Role::Live => &mut self.live,
+    pub fn record(&mut self, kind: ProbeKind, probe: &Probe, result: Result<(), ProbeFailure>, now_ms: u64) {
+        let starts = self.uptime(now_ms) < probe.start_period;
+        let count = match kind {
+            ProbeKind::Readiness => &mut self.ready,
+            ProbeKind::Liveness => &mut self.live,
         };
-        match answer {
-            Ok(()) => *count = Count { succeeded: true, failures: 0, failure: None },
+        match result {
+            Ok(()) => *count = ProbeState { succeeded: true, failures: 0, failure: None },
             Err(failure) => {
                 let counts = count.succeeded || !starts;
                 count.failures = count.failures.saturating_add(u32::from(counts));
-                let is_news = count.failure.as_ref().is_none_or(|last| last.what != failure.what);
-                if is_news {
+                let is_new_reason = count.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
+                if is_new_reason {
                     count.failure = Some(failure);
                 }
             }
@@ -197,44 +198,49 @@ impl Checkup {
     }
 
     /// Derives the container's health status from the results.
-    pub fn standing(&self, probes: &Probes) -> Standing {
-        let role = if probes.live.is_some() || probes.readiness_only { Role::Live } else { Role::Ready };
-        if let Some(probe) = probes.of(role).filter(|probe| self.of(role).failures >= probe.failure_threshold)
+    pub fn status(&self, probes: &ContainerProbes) -> HealthStatus {
+        let role = if probes.live.is_some() || probes.readiness_only {
+            ProbeKind::Liveness
+        } else {
+            ProbeKind::Readiness
+        };
+        if let Some(probe) =
+            probes.get(role).filter(|probe| self.get(role).failures >= probe.failure_threshold)
         {
-            let why = format!("{}, {} times in a row", self.why(role), probe.failure_threshold);
-            return Standing::Ill { why };
+            let reason = format!("{}, {} times in a row", self.failure_reason(role), probe.failure_threshold);
+            return HealthStatus::Unhealthy { reason };
         }
         match &probes.ready {
             Some(probe) if !self.ready.succeeded || self.ready.failures >= probe.failure_threshold => {
-                Standing::Unready { why: self.why(Role::Ready) }
+                HealthStatus::Unready { reason: self.failure_reason(ProbeKind::Readiness) }
             }
-            Some(_) | None => Standing::Ready,
+            Some(_) | None => HealthStatus::Ready,
         }
     }
 
-    fn why(&self, role: Role) -> String {
-        let name = match role {
-            Role::Ready => "readiness",
-            Role::Live => "liveness",
+    fn failure_reason(&self, kind: ProbeKind) -> String {
+        let name = match kind {
+            ProbeKind::Readiness => "readiness",
+            ProbeKind::Liveness => "liveness",
         };
-        match &self.of(role).failure {
+        match &self.get(kind).failure {
             None => format!("{name}: no result yet"),
-            Some(Failure { what, said }) if said.is_empty() => format!("{name}: {what}"),
-            Some(Failure { what, said }) => format!("{name}: {what}: {said}"),
+            Some(ProbeFailure { summary, output }) if output.is_empty() => format!("{name}: {summary}"),
+            Some(ProbeFailure { summary, output }) => format!("{name}: {summary}: {output}"),
         }
     }
 
     /// Returns the delay until the next probe attempt. A starting container is probed more often, so that it
     /// is marked ready soon after it can serve.
-    pub fn pause(&self, role: Role, probe: &Probe, now_ms: u64) -> Duration {
-        let ran = self.ran(now_ms);
-        if self.of(role).succeeded || ran >= probe.start_period {
+    pub fn next_interval(&self, kind: ProbeKind, probe: &Probe, now_ms: u64) -> Duration {
+        let ran = self.uptime(now_ms);
+        if self.get(kind).succeeded || ran >= probe.start_period {
             return probe.interval;
         }
-        (ran / 4).max(FIRST_PAUSE).min(probe.interval)
+        (ran / 4).max(INITIAL_PROBE_INTERVAL).min(probe.interval)
     }
 
-    fn ran(&self, now_ms: u64) -> Duration {
+    fn uptime(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.since_ms))
     }
 }
@@ -242,33 +248,33 @@ impl Checkup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::health::Check;
+    use dray_model::health::ProbeCheck;
 
     /// Records one probe result every ten seconds (`.` for success, `x` for failure) and checks the status
     /// after each: `r` for ready, `u` for unready, `i` for unhealthy.
-    fn check(probes: &Probes, role: Role, answers: &str, expected: &str) {
-        let mut checkup = Checkup::begin(0);
-        let standings = answers.chars().zip(1..).map(|(answer, nth)| {
-            let failure = Failure { what: "HTTP 503 from :80/".into(), said: String::new() };
+    fn check(probes: &ContainerProbes, role: ProbeKind, results: &str, expected: &str) {
+        let mut checkup = ProbeResults::new(0);
+        let standings = results.chars().zip(1..).map(|(answer, nth)| {
+            let failure = ProbeFailure { summary: "HTTP 503 from :80/".into(), output: String::new() };
             let answer = if answer == '.' { Ok(()) } else { Err(failure) };
-            checkup.hear(role, probes.of(role).unwrap(), answer, nth * 10_000);
-            match checkup.standing(probes) {
-                Standing::Ready => 'r',
-                Standing::Unready { .. } => 'u',
-                Standing::Ill { .. } => 'i',
+            checkup.record(role, probes.get(role).unwrap(), answer, nth * 10_000);
+            match checkup.status(probes) {
+                HealthStatus::Ready => 'r',
+                HealthStatus::Unready { .. } => 'u',
+                HealthStatus::Unhealthy { .. } => 'i',
             }
         });
-        assert_eq!(standings.collect::<String>(), expected, "{answers}");
+        assert_eq!(standings.collect::<String>(), expected, "{results}");
     }
 
     fn probe(starting_s: u64) -> Option<Probe> {
-        let probe = Probe::new(Check::Tcp { port: 80 });
+        let probe = Probe::new(ProbeCheck::Tcp { port: 80 });
         Some(Probe { start_period: Duration::from_secs(starting_s), ..probe })
     }
 
     #[test]
-    fn one_probe_says_whether_a_container_can_serve_and_whether_it_is_started_anew() {
-        let probes = Probes { ready: probe(60), live: None, readiness_only: false };
+    fn single_probe_decides_readiness_and_liveness() {
+        let probes = ContainerProbes { ready: probe(60), live: None, readiness_only: false };
         for (answers, expected) in [
             (".", "r"),
             ("xx.", "uur"),
@@ -277,53 +283,66 @@ mod tests {
             // Failures during the one-minute start period don't count.
             ("xxxxxxxx", "uuuuuuui"),
         ] {
-            check(&probes, Role::Ready, answers, expected);
+            check(&probes, ProbeKind::Readiness, answers, expected);
         }
-        check(&Probes { ready: probe(0), live: None, readiness_only: false }, Role::Ready, "xxx", "uui");
+        check(
+            &ContainerProbes { ready: probe(0), live: None, readiness_only: false },
+            ProbeKind::Readiness,
+            "xxx",
+            "uui",
+        );
     }
 
     #[test]
-    fn with_a_second_probe_only_that_one_has_a_container_started_anew() {
-        let probes = Probes { ready: probe(0), live: probe(0), readiness_only: false };
-        check(&probes, Role::Ready, "xxxxx.xxx", "uuuuurrru");
-        check(&probes, Role::Live, "xxx", "uui");
-        check(&Probes { ready: None, live: probe(0), readiness_only: false }, Role::Live, "xxx", "rri");
+    fn liveness_probe_alone_decides_restarts() {
+        let probes = ContainerProbes { ready: probe(0), live: probe(0), readiness_only: false };
+        check(&probes, ProbeKind::Readiness, "xxxxx.xxx", "uuuuurrru");
+        check(&probes, ProbeKind::Liveness, "xxx", "uui");
+        check(
+            &ContainerProbes { ready: None, live: probe(0), readiness_only: false },
+            ProbeKind::Liveness,
+            "xxx",
+            "rri",
+        );
     }
 
     #[test]
-    fn a_reason_names_the_probe_and_is_no_news_if_only_the_output_differs() {
-        let probes = Probes { ready: probe(0), live: None, readiness_only: false };
+    fn reason_names_probe_and_ignores_output_changes() {
+        let probes = ContainerProbes { ready: probe(0), live: None, readiness_only: false };
         let probe = probes.ready.clone().unwrap();
-        let mut checkup = Checkup::begin(0);
-        assert_eq!(checkup.standing(&probes).why_not(), Some("readiness: no result yet"));
-        for said in ["12:00 no route", "12:01 no route"] {
-            let failure = Failure { what: "pg_isready exited with code 2".into(), said: said.into() };
-            checkup.hear(Role::Ready, &probe, Err(failure), 1);
+        let mut checkup = ProbeResults::new(0);
+        assert_eq!(checkup.status(&probes).unready_reason(), Some("readiness: no result yet"));
+        for message in ["12:00 no route", "12:01 no route"] {
+            let failure =
+                ProbeFailure { summary: "pg_isready exited with code 2".into(), output: message.into() };
+            checkup.record(ProbeKind::Readiness, &probe, Err(failure), 1);
             let expected = "readiness: pg_isready exited with code 2: 12:00 no route";
-            assert_eq!(checkup.standing(&probes).why_not(), Some(expected));
+            assert_eq!(checkup.status(&probes).unready_reason(), Some(expected));
         }
     }
 
     #[test]
-    fn a_container_that_starts_is_asked_soon_and_then_as_often_as_the_user_wants() {
+    fn probes_more_often_during_startup() {
         let probe = probe(60).unwrap();
-        let mut checkup = Checkup::begin(1_000);
-        let pause = |checkup: &Checkup, now_ms| checkup.pause(Role::Ready, &probe, now_ms).as_millis();
+        let mut checkup = ProbeResults::new(1_000);
+        let pause = |checkup: &ProbeResults, now_ms| {
+            checkup.next_interval(ProbeKind::Readiness, &probe, now_ms).as_millis()
+        };
         assert_eq!(
             [1_100, 9_000, 50_000, 70_000].map(|now| pause(&checkup, now)),
             [500, 2_000, 10_000, 10_000]
         );
-        checkup.hear(Role::Ready, &probe, Ok(()), 1_200);
+        checkup.record(ProbeKind::Readiness, &probe, Ok(()), 1_200);
         assert_eq!(pause(&checkup, 1_200), 10_000);
     }
 
     #[test]
     fn readiness_probe_never_restarts() {
         let mut container: Container = serde_json::from_str(r#"{"name": "a", "image": "a"}"#).unwrap();
-        check(&Probes::of_container(&container, probe(0)), Role::Ready, "xxx", "uui");
+        check(&ContainerProbes::of_container(&container, probe(0)), ProbeKind::Readiness, "xxx", "uui");
         container.readiness_probe = probe(0);
-        check(&Probes::of_container(&container, probe(0)), Role::Ready, "xxxx", "uuuu");
+        check(&ContainerProbes::of_container(&container, probe(0)), ProbeKind::Readiness, "xxxx", "uuuu");
         container.healthcheck = probe(0).map(Health::Probe);
-        check(&Probes::of_container(&container, None), Role::Live, "xxx", "uui");
+        check(&ContainerProbes::of_container(&container, None), ProbeKind::Liveness, "xxx", "uui");
     }
 }

@@ -15,7 +15,6 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
 
-mod adjusted;
 pub mod backoff;
 pub mod compression;
 pub mod connections;
@@ -23,15 +22,16 @@ pub mod converge;
 pub mod disk;
 pub mod fence;
 pub mod health;
+pub mod multi_container;
 pub mod observed;
-pub mod pace;
 pub mod rate;
+pub mod rate_limit;
 pub mod reconcile;
 pub mod report;
-pub mod several;
+mod resize;
 pub mod versions;
 
-pub use adjusted::{adjusted, has_the_same};
-pub use observed::{Event, Instance, Observed, Pause, Stage};
-pub use reconcile::{Action, reconcile};
-pub use report::Reports;
+pub use observed::{Instance, InstanceEvent, InstanceStage, ObservedState, PauseState};
+pub use reconcile::{InstanceAction, reconcile};
+pub use report::StatusReports;
+pub use resize::{has_same_resources, instances_to_resize};

@@ -15,98 +15,98 @@
 //! In a stage whose name ends in `-ing` (except `Running`, `Waiting` and `Lending`), a worker is operating on
 //! the instance, and only that worker's event ends the stage.
 
-use crate::backoff::{is_restarted, restart_at_ms};
-use crate::health::Standing;
-use crate::several::{Cause, SidecarNeed, describe};
-use dray_model::Desired;
+use crate::backoff::{restart_at_ms, should_restart};
+use crate::health::HealthStatus;
+use crate::multi_container::{ExitCause, SidecarNeed, describe_exit};
+use dray_model::DesiredState;
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile};
+use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
-use dray_model::migration::{Figures, Step};
+use dray_model::migration::{MigrationStats, MigrationStep};
 use dray_model::task::{ContainerStatus, Exit};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The observed state of all instances on the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Observed {
+pub struct ObservedState {
     pub instances: BTreeMap<InstanceId, Instance>,
 }
 
 /// The observed state of one instance: a task at one epoch on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
-    pub stage: Stage,
+    pub stage: InstanceStage,
     /// When the instance entered its current stage, in Unix milliseconds.
     pub since_ms: u64,
     /// Number of times the container has been restarted.
     pub restarts: u32,
     /// Number of consecutive exits without a stable run. Determines the restart backoff.
-    pub ends_in_a_row: u32,
+    pub consecutive_exits: u32,
     pub last_exit: Option<Exit>,
     /// Human-readable reason why the instance isn't running.
     pub message: String,
     /// The migration that the instance takes part in, as source or target.
-    pub part: Option<Part>,
+    pub migration: Option<LocalMigration>,
     /// The current or most recent checkpoint of the instance.
-    pub capture: Option<Capture>,
+    pub capture: Option<CheckpointCapture>,
     /// Whether the container has run at this epoch. If so, it restarts from its image and not from a
     /// checkpoint.
     pub has_run: bool,
     /// Whether the instance's worker has been asked to cancel.
     pub cancelled: bool,
-    /// Whether a user has paused the container. The stage stays [`Stage::Running`] while it is paused.
-    pub pause: Pause,
+    /// Whether a user has paused the container. The stage stays [`InstanceStage::Running`] while it is paused.
+    pub pause: PauseState,
     /// Whether the container has exited since it last ran.
-    pub ended: bool,
+    pub exited: bool,
     /// Whether the memory of a restored container is still being filled in. The container runs, but can't be
     /// migrated yet.
     pub filling: bool,
     /// The container's health according to its probes.
-    pub health: Standing,
+    pub health: HealthStatus,
     /// Per-container status, for a multi-container task.
     pub containers: Vec<ContainerStatus>,
     /// The sidecars that must be stopped or restarted, by name.
     pub sidecar_needs: BTreeMap<String, SidecarNeed>,
-    /// Whether a worker is stopping or starting a sidecar. The stage stays [`Stage::Running`].
+    /// Whether a worker is stopping or starting a sidecar. The stage stays [`InstanceStage::Running`].
     pub sidecar_busy: bool,
 }
 
 /// Whether a container is frozen because a user paused its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pause {
+pub enum PauseState {
     /// The container isn't paused.
     Off,
     /// A worker is freezing the container.
-    Beginning,
+    Pausing,
     /// The container is frozen.
     On,
     /// A worker is thawing the container.
-    Ending,
+    Unpausing,
 }
 
 /// The local state of a migration in which an instance is the source or the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct LocalMigration {
     pub migration: MigrationId,
     /// Why the migration failed on this node.
     pub failure: Option<String>,
     /// Source only: whether the task could now be frozen within its downtime budget.
     pub converged: bool,
     /// Migration statistics collected so far.
-    pub figures: Figures,
+    pub stats: MigrationStats,
 }
 
 /// The local state of a checkpoint of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Capture {
+pub struct CheckpointCapture {
     pub checkpoint: CheckpointName,
     /// The checkpoint file or an error message. `None` while the checkpoint is in progress.
-    pub outcome: Option<Result<(CheckpointFile, CheckpointFigures), String>>,
+    pub outcome: Option<Result<(CheckpointFile, CheckpointStats), String>>,
 }
 
 /// The lifecycle stage of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum InstanceStage {
     /// The image, root file system, network and process are being set up.
     Starting,
     Running,
@@ -125,7 +125,7 @@ pub enum Stage {
     Frozen,
     /// The instance was adopted from a previous agent and its shim hasn't responded yet. Its state is
     /// unknown, so it is left alone.
-    Silent,
+    Unresponsive,
     /// Source: the target now owns the task. The container stays frozen here and serves the memory pages that
     /// the target still lacks.
     Lending,
@@ -141,57 +141,55 @@ pub enum Stage {
     Held,
     /// Target: the restored container is being resumed.
     Releasing,
-    /// Target: the migration failed on this node. [`Part::failure`] has the reason.
+    /// Target: the migration failed on this node. [`LocalMigration::failure`] has the reason.
     Broken,
     /// The instance and all of its resources are being removed.
     Removing,
 }
 
-impl Stage {
+impl InstanceStage {
     /// Whether a worker is operating on the instance in this stage.
     pub fn is_busy(self) -> bool {
         match self {
-            Stage::Starting
-            | Stage::Stopping
-            | Stage::Copying
-            | Stage::Freezing
-            | Stage::Thawing
-            | Stage::Preparing
-            | Stage::Restoring
-            | Stage::Releasing
-            | Stage::Removing => true,
-            Stage::Running
-            | Stage::Exited
-            | Stage::Failed
-            | Stage::Frozen
-            | Stage::Silent
-            | Stage::Lending
-            | Stage::Waiting
-            | Stage::Held
-            | Stage::Broken => false,
+            InstanceStage::Starting
+            | InstanceStage::Stopping
+            | InstanceStage::Copying
+            | InstanceStage::Freezing
+            | InstanceStage::Thawing
+            | InstanceStage::Preparing
+            | InstanceStage::Restoring
+            | InstanceStage::Releasing
+            | InstanceStage::Removing => true,
+            InstanceStage::Running
+            | InstanceStage::Exited
+            | InstanceStage::Failed
+            | InstanceStage::Frozen
+            | InstanceStage::Unresponsive
+            | InstanceStage::Lending
+            | InstanceStage::Waiting
+            | InstanceStage::Held
+            | InstanceStage::Broken => false,
         }
     }
 }
 
 /// A change to an instance, reported by a worker, a shim or the migration peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum InstanceEvent {
     /// The container is running.
     Started,
     /// An in-place update of the container's limits has succeeded or failed.
-    Adjusted {
+    Resized {
         /// Why the update failed. Empty on success.
         message: String,
     },
-    /// The container's health status changed. The first status is sent before [`Event::Started`], so that a
+    /// The container's health status changed. The first status is sent before [`InstanceEvent::Started`], so that a
     /// container isn't considered ready before it has been probed.
-    Examined(Standing),
+    HealthChanged(HealthStatus),
     /// The container failed to start.
-    StartFailed {
-        message: String,
-    },
+    StartFailed { message: String },
     /// An init container failed. Counts as an exit of the task.
-    InitFailed(Cause),
+    InitFailed(ExitCause),
     /// The container exited.
     Exited {
         exit: Exit,
@@ -211,9 +209,7 @@ pub enum Event {
     SidecarHandled,
     /// The container could be neither signaled nor killed. The instance is then removed, which terminates it
     /// by force.
-    StopFailed {
-        message: String,
-    },
+    StopFailed { message: String },
     /// Target: everything except the process is set up.
     Prepared,
     /// Target: the source's stream has started.
@@ -221,16 +217,14 @@ pub enum Event {
     /// Target: the container is restored and held frozen.
     Restored {
         /// The steps performed, for the migration statistics.
-        steps: Vec<Step>,
+        steps: Vec<MigrationStep>,
     },
     /// Target: preparing, receiving or restoring failed.
-    Broken {
-        message: String,
-    },
+    Broken { message: String },
     /// Target: the restored container is running.
     Released {
         /// The steps performed, for the migration statistics.
-        steps: Vec<Step>,
+        steps: Vec<MigrationStep>,
         /// Time from the freeze on the source to the resume on this node, in µs.
         freeze_us: u64,
     },
@@ -243,21 +237,19 @@ pub enum Event {
     /// Source: the container is frozen and the dump is in progress.
     Froze,
     /// Source: all state has been sent. The container is still frozen.
-    Sent {
-        figures: Figures,
-    },
+    Sent { stats: MigrationStats },
     /// Source: dumping or sending the container failed.
     SendFailed {
         message: String,
         /// Whether the container was left frozen.
         frozen: bool,
         /// Statistics collected up to the failure.
-        figures: Figures,
+        stats: MigrationStats,
     },
     /// A checkpoint is complete and its file is on disk.
     Captured {
         file: CheckpointFile,
-        figures: CheckpointFigures,
+        stats: CheckpointStats,
         /// Whether the container was left frozen.
         frozen: bool,
     },
@@ -270,35 +262,31 @@ pub enum Event {
     /// Source: the container is running again.
     Thawed,
     /// Source: thawing failed. The container stays frozen and the thaw is retried.
-    ThawFailed {
-        message: String,
-    },
+    ThawFailed { message: String },
     /// The instance has been removed completely.
     Removed,
     /// Removing the instance failed and will be retried.
-    RemoveFailed {
-        message: String,
-    },
+    RemoveFailed { message: String },
 }
 
 impl Instance {
     /// Creates an instance in the given stage, with no history.
-    pub fn new(stage: Stage, since_ms: u64) -> Instance {
+    pub fn new(stage: InstanceStage, since_ms: u64) -> Instance {
         Instance {
             stage,
             since_ms,
             restarts: 0,
-            ends_in_a_row: 0,
+            consecutive_exits: 0,
             last_exit: None,
             message: String::new(),
-            part: None,
+            migration: None,
             capture: None,
             has_run: false,
             cancelled: false,
-            pause: Pause::Off,
-            ended: false,
+            pause: PauseState::Off,
+            exited: false,
             filling: false,
-            health: Standing::Ready,
+            health: HealthStatus::Ready,
             containers: Vec::new(),
             sidecar_needs: BTreeMap::new(),
             sidecar_busy: false,
@@ -306,7 +294,7 @@ impl Instance {
     }
 
     /// Transitions to `stage` and clears any pending cancellation.
-    pub fn enter(&mut self, stage: Stage, now_ms: u64) {
+    pub fn enter(&mut self, stage: InstanceStage, now_ms: u64) {
         self.stage = stage;
         self.since_ms = now_ms;
         self.cancelled = false;
@@ -315,46 +303,46 @@ impl Instance {
     /// Whether a previous agent may have frozen the instance for `migration` without a record in the
     /// persisted assignment.
     pub(crate) fn may_be_frozen_for(&self, migration: &MigrationAssignment) -> bool {
-        self.stage == Stage::Frozen && self.part.is_none() && migration.phase.is_transfer()
+        self.stage == InstanceStage::Frozen && self.migration.is_none() && migration.phase.is_transfer()
     }
 
     /// Whether the instance must be restored from its task's checkpoint, because it has not run yet.
-    pub(crate) fn is_to_be_restored(&self, task: &TaskAssignment) -> bool {
+    pub(crate) fn needs_restore(&self, task: &TaskAssignment) -> bool {
         task.restore.is_some() && !self.has_run
     }
 
     /// Whether the exited container should be restarted. A container that was stopped for being unhealthy
     /// counts as failed, regardless of its exit code.
-    pub(crate) fn is_started_again(&self, task: &TaskAssignment) -> bool {
+    pub(crate) fn needs_restart(&self, task: &TaskAssignment) -> bool {
         let policy = &task.template.restart;
-        let may_retry = policy.retries.is_none_or(|most| self.restarts_of(task) < most);
+        let may_retry = policy.retries.is_none_or(|most| self.restart_count(task) < most);
         // An exit during a restore doesn't count as an exit of the task.
-        self.is_to_be_restored(task)
+        self.needs_restore(task)
             || self
                 .last_exit
-                .is_none_or(|exit| may_retry && is_restarted(policy, &exit, self.health.is_ill()))
+                .is_none_or(|exit| may_retry && should_restart(policy, &exit, self.health.is_unhealthy()))
     }
 
     /// Returns the restart count. A restarted agent has lost its own count, so the scheduler's is used if it
     /// is higher.
-    pub(crate) fn restarts_of(&self, task: &TaskAssignment) -> u32 {
+    pub(crate) fn restart_count(&self, task: &TaskAssignment) -> u32 {
         self.restarts.max(task.restarts)
     }
 
     /// Returns when an exited or failed container is due to restart, in Unix milliseconds.
     pub(crate) fn retry_ms(&self, task: &TaskAssignment) -> u64 {
-        restart_at_ms(&task.template.restart, self.ends_in_a_row, self.since_ms)
+        restart_at_ms(&task.template.restart, self.consecutive_exits, self.since_ms)
     }
 
-    fn fail_part(&mut self, message: String) {
-        self.capture_ended(Err(message.clone()));
-        if let Some(part) = &mut self.part {
+    fn record_failure(&mut self, message: String) {
+        self.finish_capture(Err(message.clone()));
+        if let Some(part) = &mut self.migration {
             part.failure = Some(message);
         }
     }
 
     /// Records the checkpoint's outcome. The first outcome wins.
-    fn capture_ended(&mut self, outcome: Result<(CheckpointFile, CheckpointFigures), String>) {
+    fn finish_capture(&mut self, outcome: Result<(CheckpointFile, CheckpointStats), String>) {
         if let Some(capture) = &mut self.capture {
             capture.outcome.get_or_insert(outcome);
         }
@@ -362,190 +350,202 @@ impl Instance {
 
     /// Enters `Frozen` or `Running` as the worker reported, or `Exited` if the container exited in the
     /// meantime.
-    fn leave(&mut self, frozen: bool, now_ms: u64) {
-        let left = if frozen { Stage::Frozen } else { Stage::Running };
-        self.enter(if self.ended { Stage::Exited } else { left }, now_ms);
+    fn finish_dump(&mut self, frozen: bool, now_ms: u64) {
+        let left = if frozen { InstanceStage::Frozen } else { InstanceStage::Running };
+        self.enter(if self.exited { InstanceStage::Exited } else { left }, now_ms);
     }
 
-    fn add_figures(&mut self, figures: &Figures) {
-        if let Some(part) = &mut self.part {
-            part.figures.merge(figures);
+    fn merge_stats(&mut self, stats: &MigrationStats) {
+        if let Some(part) = &mut self.migration {
+            part.stats.merge(stats);
         }
     }
 }
 
-impl Observed {
+impl ObservedState {
     /// Applies an event to an instance. Late events for removed instances are ignored.
-    pub fn observe(&mut self, id: &InstanceId, event: Event, now_ms: u64) {
+    pub fn observe(&mut self, id: &InstanceId, event: InstanceEvent, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
-            Event::Removed => {
+            InstanceEvent::Removed => {
                 self.instances.remove(id);
             }
-            Event::RemoveFailed { message } => {
+            InstanceEvent::RemoveFailed { message } => {
                 instance.message = message;
-                instance.enter(Stage::Failed, now_ms);
+                instance.enter(InstanceStage::Failed, now_ms);
             }
-            Event::Started => run(instance, now_ms),
-            Event::Examined(standing) => instance.health = standing,
-            Event::Adjusted { message } if instance.stage == Stage::Running => instance.message = message,
-            Event::Adjusted { .. } => {}
-            Event::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
-            Event::SidecarHandled => (instance.sidecar_busy, instance.cancelled) = (false, false),
-            Event::Thawed => go_on(instance, now_ms),
-            Event::Released { steps, freeze_us } => {
-                instance.add_figures(&Figures { steps, freeze_us, ..Figures::default() });
-                go_on(instance, now_ms);
+            InstanceEvent::Started => mark_running(instance, now_ms),
+            InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
+            InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
+                instance.message = message
             }
-            Event::Filling => instance.filling = true,
-            Event::Filled => instance.filling = false,
-            Event::Converged => {
-                if let Some(part) = &mut instance.part {
+            InstanceEvent::Resized { .. } => {}
+            InstanceEvent::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
+            InstanceEvent::SidecarHandled => (instance.sidecar_busy, instance.cancelled) = (false, false),
+            InstanceEvent::Thawed => resumed(instance, now_ms),
+            InstanceEvent::Released { steps, freeze_us } => {
+                instance.merge_stats(&MigrationStats { steps, freeze_us, ..MigrationStats::default() });
+                resumed(instance, now_ms);
+            }
+            InstanceEvent::Filling => instance.filling = true,
+            InstanceEvent::Filled => instance.filling = false,
+            InstanceEvent::Converged => {
+                if let Some(part) = &mut instance.migration {
                     part.converged = true;
                 }
             }
-            Event::StartFailed { message } => {
+            InstanceEvent::StartFailed { message } => {
                 instance.message = message;
                 instance.filling = false;
-                instance.ends_in_a_row += 1;
-                instance.enter(Stage::Failed, now_ms);
+                instance.consecutive_exits += 1;
+                instance.enter(InstanceStage::Failed, now_ms);
             }
             // The container may have exited in the meantime.
-            Event::StopFailed { message } if instance.stage == Stage::Stopping => {
+            InstanceEvent::StopFailed { message } if instance.stage == InstanceStage::Stopping => {
                 instance.message = message;
-                instance.enter(Stage::Failed, now_ms);
+                instance.enter(InstanceStage::Failed, now_ms);
             }
-            Event::StopFailed { .. } => {}
-            Event::Exited { exit, stable, reason } => exited(instance, (exit, stable), reason, now_ms),
-            Event::InitFailed(cause) => init_failed(instance, &cause, now_ms),
-            Event::Prepared => instance.enter(Stage::Waiting, now_ms),
-            Event::Receiving => instance.enter(Stage::Restoring, now_ms),
-            Event::Restored { steps } => restored(instance, steps, now_ms),
-            Event::Broken { message } => {
-                instance.fail_part(message);
-                instance.enter(Stage::Broken, now_ms);
+            InstanceEvent::StopFailed { .. } => {}
+            InstanceEvent::Exited { exit, stable, reason } => {
+                exited(instance, (exit, stable), reason, now_ms)
             }
-            Event::Froze => instance.enter(Stage::Freezing, now_ms),
-            Event::Sent { figures } => {
-                instance.add_figures(&figures);
-                instance.enter(Stage::Frozen, now_ms);
+            InstanceEvent::InitFailed(cause) => init_failed(instance, &cause, now_ms),
+            InstanceEvent::Prepared => instance.enter(InstanceStage::Waiting, now_ms),
+            InstanceEvent::Receiving => instance.enter(InstanceStage::Restoring, now_ms),
+            InstanceEvent::Restored { steps } => restored(instance, steps, now_ms),
+            InstanceEvent::Broken { message } => {
+                instance.record_failure(message);
+                instance.enter(InstanceStage::Broken, now_ms);
             }
-            Event::SendFailed { message, frozen, figures } => {
-                instance.add_figures(&figures);
-                instance.fail_part(message);
-                instance.leave(frozen, now_ms);
+            InstanceEvent::Froze => instance.enter(InstanceStage::Freezing, now_ms),
+            InstanceEvent::Sent { stats } => {
+                instance.merge_stats(&stats);
+                instance.enter(InstanceStage::Frozen, now_ms);
             }
-            Event::Captured { file, figures, frozen } => {
-                instance.capture_ended(Ok((file, figures)));
-                instance.leave(frozen, now_ms);
+            InstanceEvent::SendFailed { message, frozen, stats } => {
+                instance.merge_stats(&stats);
+                instance.record_failure(message);
+                instance.finish_dump(frozen, now_ms);
             }
-            Event::CaptureFailed { message, frozen } => {
-                instance.capture_ended(Err(message));
-                instance.leave(frozen, now_ms);
+            InstanceEvent::Captured { file, stats, frozen } => {
+                instance.finish_capture(Ok((file, stats)));
+                instance.finish_dump(frozen, now_ms);
             }
-            Event::ThawFailed { message } => {
+            InstanceEvent::CaptureFailed { message, frozen } => {
+                instance.finish_capture(Err(message));
+                instance.finish_dump(frozen, now_ms);
+            }
+            InstanceEvent::ThawFailed { message } => {
                 instance.message = message;
-                instance.enter(if instance.ended { Stage::Exited } else { Stage::Frozen }, now_ms);
+                instance.enter(
+                    if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen },
+                    now_ms,
+                );
             }
         }
     }
 }
 
 fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>) {
-    instance.pause = if paused { Pause::On } else { Pause::Off };
-    if instance.stage == Stage::Running {
+    instance.pause = if paused { PauseState::On } else { PauseState::Off };
+    if instance.stage == InstanceStage::Running {
         instance.message = failure.unwrap_or_default();
     }
 }
 
 /// Marks a restored instance as held, unless its container has exited. In that case another worker may
 /// already be operating on it.
-fn restored(instance: &mut Instance, steps: Vec<Step>, now_ms: u64) {
-    if matches!(instance.stage, Stage::Starting | Stage::Running | Stage::Removing) {
+fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
+    if matches!(instance.stage, InstanceStage::Starting | InstanceStage::Running | InstanceStage::Removing) {
         return;
     }
-    instance.add_figures(&Figures { steps, ..Figures::default() });
-    if instance.ended {
-        instance.fail_part("the container exited".into());
+    instance.merge_stats(&MigrationStats { steps, ..MigrationStats::default() });
+    if instance.exited {
+        instance.record_failure("the container exited".into());
     }
-    instance.enter(if instance.ended { Stage::Exited } else { Stage::Held }, now_ms);
+    instance.enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
 }
 
 /// Marks a thawed or released instance as running. The container may have exited before the worker reported,
 /// and another worker may already be operating on it.
-fn go_on(instance: &mut Instance, now_ms: u64) {
+fn resumed(instance: &mut Instance, now_ms: u64) {
     instance.has_run = true;
-    if !instance.ended {
-        run(instance, now_ms);
+    if !instance.exited {
+        mark_running(instance, now_ms);
     }
 }
 
-fn run(instance: &mut Instance, now_ms: u64) {
+fn mark_running(instance: &mut Instance, now_ms: u64) {
     instance.message.clear();
-    instance.ended = false;
+    instance.exited = false;
     instance.has_run = true;
-    instance.enter(Stage::Running, now_ms);
+    instance.enter(InstanceStage::Running, now_ms);
 }
 
 /// Records a container exit. If a worker is busy with the instance, the worker fails on its own, and the
 /// worker's event determines the next stage.
 fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<String>, now_ms: u64) {
     instance.last_exit = Some(exit);
-    instance.ended = true;
+    instance.exited = true;
     // An exited container has no memory left to fill in.
     instance.filling = false;
-    let ends = if stable { 0 } else { instance.ends_in_a_row };
+    let ends = if stable { 0 } else { instance.consecutive_exits };
     match instance.stage {
-        Stage::Running
-        | Stage::Stopping
-        | Stage::Frozen
-        | Stage::Lending
-        | Stage::Held
-        | Stage::Thawing
-        | Stage::Releasing => {
-            instance.ends_in_a_row = ends + 1;
+        InstanceStage::Running
+        | InstanceStage::Stopping
+        | InstanceStage::Frozen
+        | InstanceStage::Lending
+        | InstanceStage::Held
+        | InstanceStage::Thawing
+        | InstanceStage::Releasing => {
+            instance.consecutive_exits = ends + 1;
             instance.message = match &instance.health {
-                Standing::Ill { why } => why.clone(),
-                Standing::Ready | Standing::Unready { .. } => reason.unwrap_or_else(|| describe(&exit)),
+                HealthStatus::Unhealthy { reason: why } => why.clone(),
+                HealthStatus::Ready | HealthStatus::Unready { .. } => {
+                    reason.unwrap_or_else(|| describe_exit(&exit))
+                }
             };
-            instance.fail_part("the container exited".into());
-            instance.enter(Stage::Exited, now_ms);
+            instance.record_failure("the container exited".into());
+            instance.enter(InstanceStage::Exited, now_ms);
         }
-        Stage::Starting
-        | Stage::Exited
-        | Stage::Failed
-        | Stage::Silent
-        | Stage::Copying
-        | Stage::Freezing
-        | Stage::Preparing
-        | Stage::Waiting
-        | Stage::Restoring
-        | Stage::Broken
-        | Stage::Removing => {}
+        InstanceStage::Starting
+        | InstanceStage::Exited
+        | InstanceStage::Failed
+        | InstanceStage::Unresponsive
+        | InstanceStage::Copying
+        | InstanceStage::Freezing
+        | InstanceStage::Preparing
+        | InstanceStage::Waiting
+        | InstanceStage::Restoring
+        | InstanceStage::Broken
+        | InstanceStage::Removing => {}
     }
 }
 
-fn init_failed(instance: &mut Instance, cause: &Cause, now_ms: u64) {
-    instance.health = Standing::Ready;
-    run(instance, now_ms);
+fn init_failed(instance: &mut Instance, cause: &ExitCause, now_ms: u64) {
+    instance.health = HealthStatus::Ready;
+    mark_running(instance, now_ms);
     exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
 }
 
 /// Identifies one run of a container by its instance and restart count.
-pub type Run = (InstanceId, u32);
+pub type ContainerRun = (InstanceId, u32);
 
 /// Returns the containers to probe: those that this node owns and that are running.
 ///
 /// A container is not probed while it is being copied for a migration or checkpoint, because it may be
 /// throttled and an exec probe would block the dump. Probes are also suspended while its memory is being
 /// filled in, while it is paused, and while one of its sidecars restarts.
-pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
+pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<ContainerRun> {
     let is_owned = |id: &InstanceId| {
         let task = assignment.tasks.get(&id.task);
-        task.is_some_and(|task| task.epoch == id.epoch && task.desired == Desired::Run)
+        task.is_some_and(|task| task.epoch == id.epoch && task.desired == DesiredState::Run)
     };
     let runs = |have: &Instance| {
-        have.stage == Stage::Running && !have.filling && have.pause == Pause::Off && !have.sidecar_busy
+        have.stage == InstanceStage::Running
+            && !have.filling
+            && have.pause == PauseState::Off
+            && !have.sidecar_busy
     };
     let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
     running.map(|(id, have)| (id.clone(), have.restarts)).collect()
@@ -553,7 +553,7 @@ pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
 
 impl Instance {
     /// Updates the per-container statuses. A restarted container keeps its last exit status.
-    pub fn see_containers(&mut self, mut now: Vec<ContainerStatus>) {
+    pub fn update_containers(&mut self, mut now: Vec<ContainerStatus>) {
         for (now, before) in now.iter_mut().zip(&self.containers) {
             now.last_exit = now.last_exit.or(before.last_exit);
         }

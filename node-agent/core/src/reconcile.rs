@@ -1,19 +1,23 @@
 //! Compares the assignment with the observed state and decides the next action for each instance. Pure, so
 //! safe to call at any time.
 
-use crate::health::Standing;
-use crate::observed::{Capture, Instance, Observed, Part, Pause, Stage};
-use crate::several::SidecarNeed;
-use dray_model::assignment::{Assignment, CheckpointAssignment, Duty, MigrationAssignment, TaskAssignment};
+use crate::health::HealthStatus;
+use crate::multi_container::SidecarNeed;
+use crate::observed::{
+    CheckpointCapture, Instance, InstanceStage, LocalMigration, ObservedState, PauseState,
+};
+use dray_model::assignment::{
+    Assignment, CheckpointAction, CheckpointAssignment, MigrationAssignment, TaskAssignment,
+};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
-use dray_model::migration::{Figures, MigrationPhase, Side};
-use dray_model::task::Desired;
+use dray_model::migration::{MigrationPhase, MigrationStats, Side};
+use dray_model::task::DesiredState;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// An operation that a worker performs on an instance. Every action is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum InstanceAction {
     /// Create and start the container, after removing any leftovers of an earlier run.
     Start(TaskAssignment),
     /// Send the stop signal, and kill the container after the grace period.
@@ -38,7 +42,7 @@ pub enum Action {
     /// Source: pre-copy, freeze and dump the task, and send it to the target.
     Send(MigrationAssignment),
     /// Pre-copy, freeze and dump the task into a checkpoint file.
-    Take(Box<CheckpointAssignment>),
+    Checkpoint(Box<CheckpointAssignment>),
     /// Target: resume the restored container.
     Release,
     /// Source: keep the container frozen, serve its remaining memory to the target, and forward the packets
@@ -52,9 +56,9 @@ pub enum Action {
 
 /// The desired state of an instance according to the assignment.
 #[derive(Debug, Clone, Copy)]
-enum Want<'a> {
+enum Goal<'a> {
     /// This node owns the task, and the task should run.
-    Run(&'a TaskAssignment, Option<Errand<'a>>),
+    Run(&'a TaskAssignment, Option<DumpRequest<'a>>),
     /// This node owns the task, and the task should stop.
     Stop(&'a TaskAssignment),
     /// This node is the target of a migration of the task that isn't committed yet.
@@ -62,24 +66,24 @@ enum Want<'a> {
     /// The task has migrated away, but the target may still lack some of its memory.
     Lend,
     /// The instance should not exist on this node.
-    Nothing,
+    Absent,
 }
 
 /// A pending operation that dumps a running task.
 #[derive(Debug, Clone, Copy)]
-enum Errand<'a> {
+enum DumpRequest<'a> {
     /// Migrate the task to another node.
-    Move(&'a MigrationAssignment),
+    Migrate(&'a MigrationAssignment),
     /// Take a checkpoint of the task.
-    Take(&'a CheckpointAssignment),
+    Checkpoint(&'a CheckpointAssignment),
 }
 
-impl Errand<'_> {
+impl DumpRequest<'_> {
     /// Whether the instance has already started this request.
-    fn is_of(self, have: &Instance) -> bool {
+    fn is_started_on(self, have: &Instance) -> bool {
         match self {
-            Errand::Move(migration) => is_part_of(have, migration),
-            Errand::Take(order) => {
+            DumpRequest::Migrate(migration) => is_part_of(have, migration),
+            DumpRequest::Checkpoint(order) => {
                 have.capture.as_ref().is_some_and(|capture| capture.checkpoint == order.checkpoint)
             }
         }
@@ -89,11 +93,11 @@ impl Errand<'_> {
     fn keeps_frozen(self, have: &Instance) -> bool {
         match self {
             // The migration may be about to commit.
-            Errand::Move(migration) => self.is_of(have) || have.may_be_frozen_for(migration),
-            Errand::Take(order) => {
+            DumpRequest::Migrate(migration) => self.is_started_on(have) || have.may_be_frozen_for(migration),
+            DumpRequest::Checkpoint(order) => {
                 let taken = have.capture.as_ref().is_some_and(|c| matches!(c.outcome, Some(Ok(_))));
-                let stops = matches!(order.duty, Duty::Take { leave_running: false, .. });
-                self.is_of(have) && taken && stops
+                let stops = matches!(order.action, CheckpointAction::Take { leave_running: false, .. });
+                self.is_started_on(have) && taken && stops
             }
         }
     }
@@ -101,23 +105,23 @@ impl Errand<'_> {
 
 /// The actions to start now, and when to reconcile again if no event arrives.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Todo {
+pub struct ReconcilePlan {
     /// At most one action per instance.
-    pub actions: Vec<(InstanceId, Action)>,
+    pub actions: Vec<(InstanceId, InstanceAction)>,
     /// When to reconcile again, in Unix milliseconds.
     pub wake_at_ms: Option<u64>,
 }
 
 /// Decides the next action for every assigned or observed instance.
-pub fn reconcile(assignment: &Assignment, observed: &Observed, now_ms: u64) -> Todo {
-    let mut todo = Todo::default();
+pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64) -> ReconcilePlan {
+    let mut todo = ReconcilePlan::default();
     for id in instances(assignment, observed) {
         let have = observed.instances.get(&id);
         // Only one instance of a task may exist at a time, because instances share the IP address and files.
-        if have.is_none() && another_epoch(observed, &id) {
+        if have.is_none() && has_other_epoch(observed, &id) {
             continue;
         }
-        match decide(want(assignment, &id), have, now_ms) {
+        match decide(goal(assignment, &id), have, now_ms) {
             Next::Act(action) => todo.actions.push((id, *action)),
             Next::At(ms) => todo.wake_at_ms = Some(todo.wake_at_ms.map_or(ms, |other| other.min(ms))),
             Next::Settled => {}
@@ -126,123 +130,130 @@ pub fn reconcile(assignment: &Assignment, observed: &Observed, now_ms: u64) -> T
     todo
 }
 
-fn another_epoch(observed: &Observed, id: &InstanceId) -> bool {
+fn has_other_epoch(observed: &ObservedState, id: &InstanceId) -> bool {
     observed.instances.keys().any(|other| other.task == id.task && other.epoch != id.epoch)
 }
 
 /// Records in the observed state that an action has started.
-pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: u64) {
+pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &InstanceAction, now_ms: u64) {
     let stage = match action {
-        Action::Start(_) => Stage::Starting,
-        Action::Stop { .. } => Stage::Stopping,
-        Action::Remove => Stage::Removing,
-        Action::Prepare(_) => Stage::Preparing,
-        Action::Send(_) | Action::Take(_) => Stage::Copying,
-        Action::Release => Stage::Releasing,
-        Action::Lend => Stage::Lending,
-        Action::Thaw => Stage::Thawing,
-        Action::Pause | Action::Unpause => {
-            let pause = if *action == Action::Pause { Pause::Beginning } else { Pause::Ending };
+        InstanceAction::Start(_) => InstanceStage::Starting,
+        InstanceAction::Stop { .. } => InstanceStage::Stopping,
+        InstanceAction::Remove => InstanceStage::Removing,
+        InstanceAction::Prepare(_) => InstanceStage::Preparing,
+        InstanceAction::Send(_) | InstanceAction::Checkpoint(_) => InstanceStage::Copying,
+        InstanceAction::Release => InstanceStage::Releasing,
+        InstanceAction::Lend => InstanceStage::Lending,
+        InstanceAction::Thaw => InstanceStage::Thawing,
+        InstanceAction::Pause | InstanceAction::Unpause => {
+            let pause =
+                if *action == InstanceAction::Pause { PauseState::Pausing } else { PauseState::Unpausing };
             observed.instances.entry(id.clone()).and_modify(|instance| instance.pause = pause);
             return;
         }
-        Action::StopSidecar(_) | Action::StartSidecar(..) => {
+        InstanceAction::StopSidecar(_) | InstanceAction::StartSidecar(..) => {
             let Some(instance) = observed.instances.get_mut(id) else { return };
             instance.sidecar_busy = true;
-            if let Action::StartSidecar(task, _) = action {
-                instance.restarts = instance.restarts_of(task) + 1;
+            if let InstanceAction::StartSidecar(task, _) = action {
+                instance.restarts = instance.restart_count(task) + 1;
             }
             return;
         }
-        Action::Cancel => {
+        InstanceAction::Cancel => {
             observed.instances.entry(id.clone()).and_modify(|instance| instance.cancelled = true);
             return;
         }
     };
     let instance = observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
-    if matches!(action, Action::Start(_)) {
-        instance.health = Standing::Ready;
-        instance.pause = Pause::Off;
+    if matches!(action, InstanceAction::Start(_)) {
+        instance.health = HealthStatus::Ready;
+        instance.pause = PauseState::Off;
     }
     match action {
-        Action::Start(task) if instance.last_exit.is_none() => instance.restarts = task.restarts,
-        Action::Start(task) => instance.restarts = instance.restarts_of(task) + 1,
-        Action::Prepare(migration) => {
+        InstanceAction::Start(task) if instance.last_exit.is_none() => instance.restarts = task.restarts,
+        InstanceAction::Start(task) => instance.restarts = instance.restart_count(task) + 1,
+        InstanceAction::Prepare(migration) => {
             instance.restarts = migration.task.restarts;
-            instance.part = Some(part(migration.migration));
+            instance.migration = Some(new_local_migration(migration.migration));
         }
-        Action::Send(migration) => instance.part = Some(part(migration.migration)),
-        Action::Take(order) => {
-            instance.capture = Some(Capture { checkpoint: order.checkpoint.clone(), outcome: None });
+        InstanceAction::Send(migration) => {
+            instance.migration = Some(new_local_migration(migration.migration))
         }
-        Action::Stop { .. }
-        | Action::StopSidecar(_)
-        | Action::StartSidecar(..)
-        | Action::Remove
-        | Action::Pause
-        | Action::Unpause
-        | Action::Release
-        | Action::Lend
-        | Action::Thaw
-        | Action::Cancel => {}
+        InstanceAction::Checkpoint(order) => {
+            instance.capture =
+                Some(CheckpointCapture { checkpoint: order.checkpoint.clone(), outcome: None });
+        }
+        InstanceAction::Stop { .. }
+        | InstanceAction::StopSidecar(_)
+        | InstanceAction::StartSidecar(..)
+        | InstanceAction::Remove
+        | InstanceAction::Pause
+        | InstanceAction::Unpause
+        | InstanceAction::Release
+        | InstanceAction::Lend
+        | InstanceAction::Thaw
+        | InstanceAction::Cancel => {}
     }
     instance.enter(stage, now_ms);
 }
 
 /// Returns the instance that is waiting for the stream of `migration`, but only if `from` is the migration's
 /// source. No other node may send to it.
-pub fn awaited<'a>(
+pub fn waiting_instance<'a>(
     assignment: &'a Assignment,
-    observed: &Observed,
+    observed: &ObservedState,
     migration: MigrationId,
     from: &NodeName,
 ) -> Option<(InstanceId, &'a MigrationAssignment)> {
     let assigned = assignment.migrations.get(&migration);
     let assigned = assigned.filter(|assigned| assigned.side == Side::Target && assigned.peer == *from)?;
     let id = InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch };
-    let have = observed.instances.get(&id).filter(|have| have.stage == Stage::Waiting)?;
-    have.part.as_ref().filter(|part| part.migration == migration)?;
+    let have = observed.instances.get(&id).filter(|have| have.stage == InstanceStage::Waiting)?;
+    have.migration.as_ref().filter(|part| part.migration == migration)?;
     Some((id, assigned))
 }
 
-fn part(migration: MigrationId) -> Part {
-    Part { migration, failure: None, converged: false, figures: Figures::default() }
+fn new_local_migration(migration: MigrationId) -> LocalMigration {
+    LocalMigration { migration, failure: None, converged: false, stats: MigrationStats::default() }
 }
 
 /// Returns the IDs of all assigned or observed instances.
-fn instances(assignment: &Assignment, observed: &Observed) -> BTreeSet<InstanceId> {
+fn instances(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<InstanceId> {
     let tasks = assignment.tasks.values();
     let incoming = assignment.migrations.values().filter(|m| m.side == Side::Target).map(|m| &m.task);
     let assigned = tasks.chain(incoming).map(|t| InstanceId { task: t.task.clone(), epoch: t.epoch });
     assigned.chain(observed.instances.keys().cloned()).collect()
 }
 
-fn want<'a>(assignment: &'a Assignment, id: &InstanceId) -> Want<'a> {
+fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
     let undecided = |m: &&MigrationAssignment| m.phase < MigrationPhase::Committed && m.task.task == id.task;
     if let Some(task) = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch) {
         return match task.desired {
-            Desired::Run => {
+            DesiredState::Run => {
                 let mut outgoing = assignment.migrations.values().filter(undecided);
-                let moves = outgoing.find(|m| m.side == Side::Source).map(Errand::Move);
-                Want::Run(task, moves.or_else(|| taken(assignment, id).map(Errand::Take)))
+                let moves = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
+                Goal::Run(
+                    task,
+                    moves.or_else(|| requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint)),
+                )
             }
-            Desired::Stop => Want::Stop(task),
+            DesiredState::Stop => Goal::Stop(task),
         };
     }
     if assignment.migrations.values().any(|migration| lends(migration, id)) {
-        return Want::Lend;
+        return Goal::Lend;
     }
     let mut incoming = assignment.migrations.values().filter(undecided);
     match incoming.find(|m| m.side == Side::Target && m.task.epoch == id.epoch) {
-        Some(migration) => Want::Hold(migration),
-        None => Want::Nothing,
+        Some(migration) => Goal::Hold(migration),
+        None => Goal::Absent,
     }
 }
 
 /// Returns the checkpoint requested for an instance, if any.
-fn taken<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a CheckpointAssignment> {
+fn requested_checkpoint<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a CheckpointAssignment> {
     assignment.checkpoints.values().find(|order| {
-        let is_of_epoch = matches!(order.duty, Duty::Take { epoch, .. } if epoch == id.epoch);
+        let is_of_epoch = matches!(order.action, CheckpointAction::Take { epoch, .. } if epoch == id.epoch);
         is_of_epoch && order.subject.task == id.task
     })
 }
@@ -252,7 +263,7 @@ fn taken<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a Checkpoi
 /// has all memory.
 fn lends(migration: &MigrationAssignment, id: &InstanceId) -> bool {
     let resumes = migration.phase == MigrationPhase::Committed;
-    let fills = migration.terms.is_postcopy() && migration.phase == MigrationPhase::Resumed;
+    let fills = migration.params.is_postcopy() && migration.phase == MigrationPhase::Resumed;
     migration.side == Side::Source
         && (resumes || fills)
         && migration.task.task == id.task
@@ -261,105 +272,123 @@ fn lends(migration: &MigrationAssignment, id: &InstanceId) -> bool {
 
 /// The next step for one instance.
 enum Next {
-    Act(Box<Action>),
+    Act(Box<InstanceAction>),
     At(u64),
     Settled,
 }
 
-fn act(action: Action) -> Next {
+fn act(action: InstanceAction) -> Next {
     Next::Act(Box::new(action))
 }
 
-fn decide(want: Want<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
-    match (want, have) {
+fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
+    match (goal, have) {
         // Only one worker at a time. The exception is removing an instance that must not be on this node.
-        (Want::Run(..) | Want::Stop(_), Some(Instance { pause: Pause::Beginning | Pause::Ending, .. })) => {
+        (
+            Goal::Run(..) | Goal::Stop(_),
+            Some(Instance { pause: PauseState::Pausing | PauseState::Unpausing, .. }),
+        ) => Next::Settled,
+        (Goal::Run(..), Some(have)) if have.sidecar_busy && have.stage == InstanceStage::Running => {
             Next::Settled
         }
-        (Want::Run(..), Some(have)) if have.sidecar_busy && have.stage == Stage::Running => Next::Settled,
         (_, Some(have)) if have.sidecar_busy => cancel(have),
-        (Want::Run(task, _), None) if task.ended => Next::Settled,
-        (Want::Run(task, _), None) => act(Action::Start(task.clone())),
-        (Want::Run(task, errand), Some(have)) => keep_running(task, errand, have, now_ms),
-        (Want::Stop(task), Some(have)) => end(task, have, now_ms),
-        (Want::Hold(migration), None) => prepare(migration),
-        (Want::Hold(migration), Some(have)) => hold(migration, have),
-        (Want::Lend, Some(have)) => lend(have),
-        (Want::Nothing, Some(have)) => forget(have),
-        (Want::Stop(_) | Want::Lend | Want::Nothing, None) => Next::Settled,
+        (Goal::Run(task, _), None) if task.finished => Next::Settled,
+        (Goal::Run(task, _), None) => act(InstanceAction::Start(task.clone())),
+        (Goal::Run(task, errand), Some(have)) => keep_running(task, errand, have, now_ms),
+        (Goal::Stop(task), Some(have)) => terminate(task, have, now_ms),
+        (Goal::Hold(migration), None) => prepare(migration),
+        (Goal::Hold(migration), Some(have)) => hold(migration, have),
+        (Goal::Lend, Some(have)) => lend(have),
+        (Goal::Absent, Some(have)) => discard(have),
+        (Goal::Stop(_) | Goal::Lend | Goal::Absent, None) => Next::Settled,
     }
 }
 
-fn keep_running(task: &TaskAssignment, errand: Option<Errand<'_>>, have: &Instance, now_ms: u64) -> Next {
+fn keep_running(
+    task: &TaskAssignment,
+    request: Option<DumpRequest<'_>>,
+    have: &Instance,
+    now_ms: u64,
+) -> Next {
     // The leader may not know yet that the paused container exited and was restarted.
     let pauses = task.paused && have.restarts <= task.restarts;
     match have.stage {
-        Stage::Running if have.pause == Pause::On && pauses => Next::Settled,
-        Stage::Running if have.pause == Pause::On => act(Action::Unpause),
-        Stage::Running if pauses && !have.filling => act(Action::Pause),
+        InstanceStage::Running if have.pause == PauseState::On && pauses => Next::Settled,
+        InstanceStage::Running if have.pause == PauseState::On => act(InstanceAction::Unpause),
+        InstanceStage::Running if pauses && !have.filling => act(InstanceAction::Pause),
         // An unhealthy container is restarted once it has exited.
-        Stage::Running if have.health.is_ill() => act(stop(task)),
+        InstanceStage::Running if have.health.is_unhealthy() => act(stop(task)),
         // Migration takes priority, so that a crash-looping sidecar can't hold up a drain.
-        Stage::Running => match errand.map_or(Next::Settled, |errand| begin_errand(errand, have)) {
-            Next::Settled if !have.filling => tend_sidecars(task, have, now_ms),
+        InstanceStage::Running => match request.map_or(Next::Settled, |request| start_dump(request, have)) {
+            Next::Settled if !have.filling => reconcile_sidecars(task, have, now_ms),
             next @ (Next::Act(_) | Next::At(_) | Next::Settled) => next,
         },
-        Stage::Exited | Stage::Failed => start_again(task, have, now_ms),
-        Stage::Frozen if errand.is_some_and(|errand| errand.keeps_frozen(have)) => Next::Settled,
-        Stage::Frozen => act(Action::Thaw),
-        Stage::Held => act(Action::Release),
+        InstanceStage::Exited | InstanceStage::Failed => restart(task, have, now_ms),
+        InstanceStage::Frozen if request.is_some_and(|request| request.keeps_frozen(have)) => Next::Settled,
+        InstanceStage::Frozen => act(InstanceAction::Thaw),
+        InstanceStage::Held => act(InstanceAction::Release),
         // An epoch is never reused, so this instance can't run again.
-        Stage::Lending => act(Action::Remove),
+        InstanceStage::Lending => act(InstanceAction::Remove),
         // The migration was committed to this node, but the restored (or pending) container is lost.
-        Stage::Waiting | Stage::Broken => act(Action::Start(again(task, have))),
-        Stage::Copying | Stage::Freezing if !errand.is_some_and(|errand| errand.is_of(have)) => cancel(have),
-        Stage::Starting
-        | Stage::Stopping
-        | Stage::Copying
-        | Stage::Freezing
-        | Stage::Silent
-        | Stage::Thawing
-        | Stage::Preparing
-        | Stage::Restoring
-        | Stage::Releasing
-        | Stage::Removing => Next::Settled,
+        InstanceStage::Waiting | InstanceStage::Broken => {
+            act(InstanceAction::Start(restart_assignment(task, have)))
+        }
+        InstanceStage::Copying | InstanceStage::Freezing
+            if !request.is_some_and(|request| request.is_started_on(have)) =>
+        {
+            cancel(have)
+        }
+        InstanceStage::Starting
+        | InstanceStage::Stopping
+        | InstanceStage::Copying
+        | InstanceStage::Freezing
+        | InstanceStage::Unresponsive
+        | InstanceStage::Thawing
+        | InstanceStage::Preparing
+        | InstanceStage::Restoring
+        | InstanceStage::Releasing
+        | InstanceStage::Removing => Next::Settled,
     }
 }
 
-fn tend_sidecars(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
+fn reconcile_sidecars(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     match have.sidecar_needs.iter().min_by_key(|(_, need)| **need) {
         None => Next::Settled,
-        Some((name, SidecarNeed::Stop)) => act(Action::StopSidecar(name.clone())),
+        Some((name, SidecarNeed::Stop)) => act(InstanceAction::StopSidecar(name.clone())),
         Some((_, SidecarNeed::StartAt(at_ms))) if now_ms < *at_ms => Next::At(*at_ms),
-        Some((name, SidecarNeed::StartAt(_))) => act(Action::StartSidecar(task.clone(), name.clone())),
+        Some((name, SidecarNeed::StartAt(_))) => {
+            act(InstanceAction::StartSidecar(task.clone(), name.clone()))
+        }
     }
 }
 
 fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
-    have.part.as_ref().is_some_and(|part| part.migration == migration.migration)
+    have.migration.as_ref().is_some_and(|part| part.migration == migration.migration)
 }
 
 /// Returns the assignment to restart `have` with. An instance that has run is never rolled back to its
 /// checkpoint, and one that hasn't never falls back to its image.
-fn again(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
-    let restore = task.restore.clone().filter(|_| have.is_to_be_restored(task));
+fn restart_assignment(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
+    let restore = task.restore.clone().filter(|_| have.needs_restore(task));
     TaskAssignment { restore, ..task.clone() }
 }
 
 /// Starts a migration or checkpoint, but not while the instance's memory is still being filled in.
-fn begin_errand(errand: Errand<'_>, have: &Instance) -> Next {
-    match errand {
+fn start_dump(request: DumpRequest<'_>, have: &Instance) -> Next {
+    match request {
         _ if have.filling => Next::Settled,
-        Errand::Move(migration) => send(migration, have),
-        Errand::Take(_) if errand.is_of(have) => Next::Settled,
-        Errand::Take(order) => act(Action::Take(Box::new(order.clone()))),
+        DumpRequest::Migrate(migration) => send(migration, have),
+        DumpRequest::Checkpoint(_) if request.is_started_on(have) => Next::Settled,
+        DumpRequest::Checkpoint(order) => act(InstanceAction::Checkpoint(Box::new(order.clone()))),
     }
 }
 
 /// Starts the source side of a migration. A migration that failed on this node is aborted and never retried.
 fn send(migration: &MigrationAssignment, have: &Instance) -> Next {
     match migration.phase {
-        phase if phase.is_transfer() && !is_part_of(have, migration) => act(Action::Send(migration.clone())),
+        phase if phase.is_transfer() && !is_part_of(have, migration) => {
+            act(InstanceAction::Send(migration.clone()))
+        }
         MigrationPhase::Requested
         | MigrationPhase::Reserved
         | MigrationPhase::Prepared
@@ -375,39 +404,47 @@ fn send(migration: &MigrationAssignment, have: &Instance) -> Next {
     }
 }
 
-fn start_again(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
-    if task.ended || (have.stage == Stage::Exited && !have.is_started_again(task)) {
+fn restart(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
+    if task.finished || (have.stage == InstanceStage::Exited && !have.needs_restart(task)) {
         return Next::Settled;
     }
     let at_ms = have.retry_ms(task);
-    if now_ms >= at_ms { act(Action::Start(again(task, have))) } else { Next::At(at_ms) }
+    if now_ms >= at_ms { act(InstanceAction::Start(restart_assignment(task, have))) } else { Next::At(at_ms) }
 }
 
-fn stop(task: &TaskAssignment) -> Action {
-    Action::Stop { signal: task.template.stop_signal.clone(), grace: task.template.termination_grace_period }
+fn stop(task: &TaskAssignment) -> InstanceAction {
+    InstanceAction::Stop {
+        signal: task.template.stop_signal.clone(),
+        grace: task.template.termination_grace_period,
+    }
 }
 
-fn end(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
+fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     match have.stage {
         // The container can't be signaled without its shim, but still gets its grace period.
-        Stage::Silent => {
+        InstanceStage::Unresponsive => {
             let grace_ms =
                 u64::try_from(task.template.termination_grace_period.as_millis()).unwrap_or(u64::MAX);
             let at_ms = have.since_ms.saturating_add(grace_ms);
-            if now_ms >= at_ms { act(Action::Remove) } else { Next::At(at_ms) }
+            if now_ms >= at_ms { act(InstanceAction::Remove) } else { Next::At(at_ms) }
         }
-        Stage::Running => act(stop(task)),
-        Stage::Exited
-        | Stage::Failed
-        | Stage::Frozen
-        | Stage::Lending
-        | Stage::Waiting
-        | Stage::Held
-        | Stage::Broken => act(Action::Remove),
-        Stage::Starting | Stage::Preparing | Stage::Restoring | Stage::Copying | Stage::Freezing => {
-            cancel(have)
-        }
-        Stage::Stopping | Stage::Thawing | Stage::Releasing | Stage::Removing => Next::Settled,
+        InstanceStage::Running => act(stop(task)),
+        InstanceStage::Exited
+        | InstanceStage::Failed
+        | InstanceStage::Frozen
+        | InstanceStage::Lending
+        | InstanceStage::Waiting
+        | InstanceStage::Held
+        | InstanceStage::Broken => act(InstanceAction::Remove),
+        InstanceStage::Starting
+        | InstanceStage::Preparing
+        | InstanceStage::Restoring
+        | InstanceStage::Copying
+        | InstanceStage::Freezing => cancel(have),
+        InstanceStage::Stopping
+        | InstanceStage::Thawing
+        | InstanceStage::Releasing
+        | InstanceStage::Removing => Next::Settled,
     }
 }
 
@@ -415,7 +452,7 @@ fn end(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
 /// already be frozen. The status report requests an abort instead.
 fn prepare(migration: &MigrationAssignment) -> Next {
     match migration.phase {
-        MigrationPhase::Reserved => act(Action::Prepare(migration.clone())),
+        MigrationPhase::Reserved => act(InstanceAction::Prepare(migration.clone())),
         MigrationPhase::Requested
         | MigrationPhase::Prepared
         | MigrationPhase::PreCopy
@@ -433,58 +470,61 @@ fn prepare(migration: &MigrationAssignment) -> Next {
 /// Keeps a target's instance until the migration is decided. An instance left by an earlier, aborted
 /// migration is removed first.
 fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
-    let waits = is_part_of(have, migration) || have.stage == Stage::Silent;
-    if waits { Next::Settled } else { forget(have) }
+    let waits = is_part_of(have, migration) || have.stage == InstanceStage::Unresponsive;
+    if waits { Next::Settled } else { discard(have) }
 }
 
 /// Keeps a migrated source frozen until the target no longer needs it. A worker that is still sending is not
 /// canceled: the target has received everything, so the worker finishes on its own.
 fn lend(have: &Instance) -> Next {
     match have.stage {
-        Stage::Frozen => act(Action::Lend),
-        Stage::Silent | Stage::Lending | Stage::Copying | Stage::Freezing => Next::Settled,
-        Stage::Running
-        | Stage::Exited
-        | Stage::Failed
-        | Stage::Waiting
-        | Stage::Held
-        | Stage::Broken
-        | Stage::Starting
-        | Stage::Stopping
-        | Stage::Thawing
-        | Stage::Preparing
-        | Stage::Restoring
-        | Stage::Releasing
-        | Stage::Removing => forget(have),
+        InstanceStage::Frozen => act(InstanceAction::Lend),
+        InstanceStage::Unresponsive
+        | InstanceStage::Lending
+        | InstanceStage::Copying
+        | InstanceStage::Freezing => Next::Settled,
+        InstanceStage::Running
+        | InstanceStage::Exited
+        | InstanceStage::Failed
+        | InstanceStage::Waiting
+        | InstanceStage::Held
+        | InstanceStage::Broken
+        | InstanceStage::Starting
+        | InstanceStage::Stopping
+        | InstanceStage::Thawing
+        | InstanceStage::Preparing
+        | InstanceStage::Restoring
+        | InstanceStage::Releasing
+        | InstanceStage::Removing => discard(have),
     }
 }
 
-fn forget(have: &Instance) -> Next {
+fn discard(have: &Instance) -> Next {
     match have.stage {
-        Stage::Removing => Next::Settled,
+        InstanceStage::Removing => Next::Settled,
         stage if stage.is_busy() => cancel(have),
-        Stage::Running
-        | Stage::Exited
-        | Stage::Failed
-        | Stage::Frozen
-        | Stage::Silent
-        | Stage::Lending
-        | Stage::Waiting
-        | Stage::Held
-        | Stage::Broken
-        | Stage::Starting
-        | Stage::Stopping
-        | Stage::Copying
-        | Stage::Freezing
-        | Stage::Thawing
-        | Stage::Preparing
-        | Stage::Restoring
-        | Stage::Releasing => act(Action::Remove),
+        InstanceStage::Running
+        | InstanceStage::Exited
+        | InstanceStage::Failed
+        | InstanceStage::Frozen
+        | InstanceStage::Unresponsive
+        | InstanceStage::Lending
+        | InstanceStage::Waiting
+        | InstanceStage::Held
+        | InstanceStage::Broken
+        | InstanceStage::Starting
+        | InstanceStage::Stopping
+        | InstanceStage::Copying
+        | InstanceStage::Freezing
+        | InstanceStage::Thawing
+        | InstanceStage::Preparing
+        | InstanceStage::Restoring
+        | InstanceStage::Releasing => act(InstanceAction::Remove),
     }
 }
 
 fn cancel(have: &Instance) -> Next {
-    if have.cancelled { Next::Settled } else { act(Action::Cancel) }
+    if have.cancelled { Next::Settled } else { act(InstanceAction::Cancel) }
 }
 
 #[cfg(test)]

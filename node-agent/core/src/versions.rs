@@ -14,28 +14,28 @@ pub const TRANSFER_PROTOCOL: u32 = 1;
 
 /// The inclusive range of transfer protocol versions that an agent supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Versions {
+pub struct VersionRange {
     pub oldest: u32,
     pub newest: u32,
 }
 
-impl Versions {
+impl VersionRange {
     /// Creates a range that contains only `version`.
-    pub fn only(version: u32) -> Versions {
-        Versions { oldest: version, newest: version }
+    pub fn only(version: u32) -> VersionRange {
+        VersionRange { oldest: version, newest: version }
     }
 }
 
 /// One of the two agents in a version negotiation.
 #[derive(Debug, Clone, Copy)]
-pub struct Side<'a> {
+pub struct TransferPeer<'a> {
     pub node: &'a NodeName,
-    pub speaks: Versions,
+    pub supported: VersionRange,
 }
 
 /// The error returned when two agents have no transfer protocol version in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NoneInCommon {
+pub struct NoCommonVersion {
     /// The node with the older agent.
     behind: NodeName,
     /// The newest version that the older agent supports.
@@ -44,9 +44,9 @@ pub struct NoneInCommon {
     needed: u32,
 }
 
-impl fmt::Display for NoneInCommon {
+impl fmt::Display for NoCommonVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let NoneInCommon { behind, newest, needed } = self;
+        let NoCommonVersion { behind, newest, needed } = self;
         write!(
             f,
             "the agent of {behind} is too old for this migration: it supports transfer protocol version {newest}, but \
@@ -55,18 +55,19 @@ impl fmt::Display for NoneInCommon {
     }
 }
 
-impl std::error::Error for NoneInCommon {}
+impl std::error::Error for NoCommonVersion {}
 
 /// Returns the highest transfer protocol version that both agents support.
 ///
 /// # Errors
 /// Fails if there is no common version. The error names the node to upgrade.
-pub fn agree(one: Side<'_>, other: Side<'_>) -> Result<u32, NoneInCommon> {
-    let (older, newer) = if one.speaks.newest < other.speaks.newest { (one, other) } else { (other, one) };
-    let (newest, needed) = (older.speaks.newest, newer.speaks.oldest);
+pub fn negotiate(one: TransferPeer<'_>, other: TransferPeer<'_>) -> Result<u32, NoCommonVersion> {
+    let (older, newer) =
+        if one.supported.newest < other.supported.newest { (one, other) } else { (other, one) };
+    let (newest, needed) = (older.supported.newest, newer.supported.oldest);
     match newest >= needed {
         true => Ok(newest),
-        false => Err(NoneInCommon { behind: older.node.clone(), newest, needed }),
+        false => Err(NoCommonVersion { behind: older.node.clone(), newest, needed }),
     }
 }
 
@@ -75,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_common_version_is_used_and_who_is_behind_is_named() {
+    fn picks_highest_common_version_or_names_old_node() {
         let [source, target] = ["node-1", "node-2"].map(|name| name.parse::<NodeName>().unwrap());
         let check = |source_speaks: (u32, u32), target_speaks: (u32, u32), chosen: Result<u32, &str>| {
-            let speaks = |(oldest, newest)| Versions { oldest, newest };
-            let source = Side { node: &source, speaks: speaks(source_speaks) };
-            let target = Side { node: &target, speaks: speaks(target_speaks) };
-            let agreed = agree(source, target).map_err(|refused| refused.behind.to_string());
+            let speaks = |(oldest, newest)| VersionRange { oldest, newest };
+            let source = TransferPeer { node: &source, supported: speaks(source_speaks) };
+            let target = TransferPeer { node: &target, supported: speaks(target_speaks) };
+            let agreed = negotiate(source, target).map_err(|refused| refused.behind.to_string());
             assert_eq!(agreed, chosen.map_err(str::to_owned), "{source_speaks:?} and {target_speaks:?}");
         };
         check((1, 2), (1, 2), Ok(2));
@@ -94,16 +95,16 @@ mod tests {
     }
 
     #[test]
-    fn the_refusal_says_what_to_do() {
+    fn error_suggests_upgrade() {
         let [old, new] = ["old", "new"].map(|name| name.parse::<NodeName>().unwrap());
-        let refused = agree(
-            Side { node: &old, speaks: Versions::only(1) },
-            Side { node: &new, speaks: Versions { oldest: 2, newest: 3 } },
+        let refused = negotiate(
+            TransferPeer { node: &old, supported: VersionRange::only(1) },
+            TransferPeer { node: &new, supported: VersionRange { oldest: 2, newest: 3 } },
         );
-        let says = refused.unwrap_err().to_string();
+        let message = refused.unwrap_err().to_string();
         assert!(
-            says.contains("the agent of old is too old") && says.ends_with("upgrade Dray on old"),
-            "{says}"
+            message.contains("the agent of old is too old") && message.ends_with("upgrade Dray on old"),
+            "{message}"
         );
     }
 }

@@ -7,12 +7,12 @@
 
 #![forbid(unsafe_code)]
 
-mod duty;
 mod node;
+mod report;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use dray_proto::authority::{Authority, Holder};
+use dray_proto::authority::{Authority, CertificateSubject};
 use dray_proto::tls::Peer;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -23,7 +23,12 @@ use tokio::sync::Semaphore;
 
 /// Simulates nodes that run no containers. Their workloads may use any image that a real node has imported.
 #[derive(Debug, Parser)]
-#[command(name = "dray-hollow", version, about, after_help = "Usually started by `clusterctl local up --hollow N`.")]
+#[command(
+    name = "dray-hollow",
+    version,
+    about,
+    after_help = "Usually started by `clusterctl local up --hollow N`."
+)]
 struct Options {
     /// Configuration file (TOML) with the keys `schedulers`, `authority` and `count`
     #[arg(long, value_name = "FILE")]
@@ -42,14 +47,16 @@ struct Config {
 
 /// Maximum number of nodes that search for the leader concurrently. Unlike real nodes, hollow nodes share
 /// CPUs, so without a limit they would delay each other until the schedulers time out.
-const SEARCHES: usize = 64;
+const MAX_CONCURRENT_SEARCHES: usize = 64;
 
 fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let config = load(&Options::parse().config)?;
     dray_proto::tls::install_crypto();
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().build().context("failed to start the async runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("failed to start the async runtime")?;
     runtime.block_on(run(config))
 }
 
@@ -62,12 +69,12 @@ async fn run(config: Config) -> Result<()> {
     let authority = Authority::load(&config.authority)?;
     let schedulers: Arc<[SocketAddr]> = config.schedulers.into();
     let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
-    let turns = Arc::new(Semaphore::new(SEARCHES));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SEARCHES));
     for number in 1..=config.count {
         let name = format!("hollow-{number}");
-        let holder = Holder { peer: Peer::Node(name.parse()?), addresses: Vec::new() };
+        let holder = CertificateSubject { peer: Peer::Node(name.parse()?), addresses: Vec::new() };
         let credentials = authority.credentials(&holder)?;
-        tokio::spawn(node::keep(name, number, schedulers.clone(), credentials, turns.clone()));
+        tokio::spawn(node::run(name, number, schedulers.clone(), credentials, permits.clone()));
     }
     tracing::info!(nodes = config.count, "started all hollow nodes");
     terminate.recv().await;

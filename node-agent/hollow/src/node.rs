@@ -1,9 +1,9 @@
 //! One hollow node: holds a session with the leader and reconnects when it ends.
 
-use crate::duty::Reported;
+use crate::report::Reported;
 use anyhow::{Result, bail};
 use dray_model::assignment::{Assignment, AssignmentDiff};
-use dray_proto::search::{Attached, Search};
+use dray_proto::discovery::{LeaderDiscovery, LeaderSession};
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,39 +12,47 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::transport::Endpoint;
-use wire::agent_message::Message as Say;
-use wire::scheduler_message::Message as Hear;
+use wire::agent_message::Message as ToScheduler;
+use wire::scheduler_message::Message as FromScheduler;
 
 /// Timeout for a scheduler to accept a node's session.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent on pings.
-const QUIET_TIMEOUT: Duration = Duration::from_secs(8);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Maintains a session with the leader, reconnecting forever.
-pub(crate) async fn keep(
+pub(crate) async fn run(
     name: String,
     number: u32,
     schedulers: Arc<[SocketAddr]>,
     credentials: Credentials,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 ) {
-    let quiet = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(QUIET_TIMEOUT);
-    let mut search = Search::new(credentials, &schedulers, number as usize, quiet);
+    let quiet = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL);
+    let mut search = LeaderDiscovery::new(credentials, &schedulers, number as usize, quiet);
     loop {
-        if let Err(error) = attach(&name, number, &mut search, &turns).await {
+        if let Err(error) = run_session(&name, number, &mut search, &permits).await {
             tracing::debug!(node = name, "{error:#}");
         }
-        search.pause().await;
+        search.back_off().await;
     }
 }
 
 /// Runs one session until it ends.
-async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore) -> Result<()> {
-    let turn = turns.acquire().await?;
-    let Attached { say, mut hear, .. } = search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
-    drop(turn);
-    let first = hear.message().await?.and_then(|first| first.message);
-    let Some(Hear::Welcome(welcome)) = first else { bail!("expected a welcome as the scheduler's first message") };
+async fn run_session(
+    name: &str,
+    number: u32,
+    search: &mut LeaderDiscovery,
+    permits: &Semaphore,
+) -> Result<()> {
+    let permit = permits.acquire().await?;
+    let LeaderSession { sender, mut receiver, .. } =
+        search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
+    drop(permit);
+    let first = receiver.message().await?.and_then(|first| first.message);
+    let Some(FromScheduler::Welcome(welcome)) = first else {
+        bail!("expected a welcome as the scheduler's first message")
+    };
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
@@ -55,21 +63,21 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
-            _ = samples.tick() => say.send(message(Say::Usage(usage(&assignment)))).await?,
+            _ = samples.tick() => sender.send(message(ToScheduler::Usage(usage(&assignment)))).await?,
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
-                say.send(message(Say::Heartbeat(wire::Heartbeat { sequence, generation }))).await?;
+                sender.send(message(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation }))).await?;
             }
-            heard = hear.message() => {
-                match heard?.and_then(|heard| heard.message) {
-                    Some(Hear::Full(full)) => assignment = full.try_into()?,
-                    Some(Hear::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
-                    Some(Hear::HeartbeatAck(_) | Hear::Welcome(_) | Hear::Histories(_)) => continue,
+            received = receiver.message() => {
+                match received?.and_then(|received| received.message) {
+                    Some(FromScheduler::Full(full)) => assignment = full.try_into()?,
+                    Some(FromScheduler::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
+                    Some(FromScheduler::HeartbeatAck(_) | FromScheduler::Welcome(_) | FromScheduler::Histories(_)) => continue,
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {
-                    say.send(message(Say::Report(report))).await?;
+                    sender.send(message(ToScheduler::Report(report))).await?;
                 }
             }
         }
@@ -94,7 +102,7 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
     wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
 }
 
-fn message(message: Say) -> wire::AgentMessage {
+fn message(message: ToScheduler) -> wire::AgentMessage {
     wire::AgentMessage { message: Some(message) }
 }
 

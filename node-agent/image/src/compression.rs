@@ -20,7 +20,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    fn of(start: &[u8]) -> Self {
+    fn detect(start: &[u8]) -> Self {
         if start.starts_with(&GZIP_MAGIC) {
             Self::Gzip
         } else if start.starts_with(&ZSTD_MAGIC) {
@@ -53,7 +53,7 @@ impl<R: Read> Decompressed<R> {
     pub(crate) fn new(mut reader: R) -> io::Result<Self> {
         let mut start = Vec::with_capacity(ZSTD_MAGIC.len());
         reader.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut start)?;
-        let compression = Compression::of(&start);
+        let compression = Compression::detect(&start);
         let sniffed = Cursor::new(start).chain(reader);
         Ok(match compression {
             Compression::Plain => Self::Plain(sniffed),
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn each_compression_is_recognised_by_its_first_bytes() {
+    fn detects_compression_by_magic_bytes() {
         let text = b"some text, some text, some text";
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(text).expect("compress");
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_than_any_magic_is_plain() {
+    fn short_input_is_plain() {
         assert_eq!(plain(b""), (Compression::Plain, vec![]));
         assert_eq!(plain(&[0x1f]), (Compression::Plain, vec![0x1f]));
     }

@@ -56,9 +56,7 @@ pub enum PortProtocol {
 pub enum ConfigError {
     /// An entry of `Env` without a name.
     #[error("environment entry `{entry}` has no name")]
-    Env {
-        entry: String,
-    },
+    Env { entry: String },
 }
 
 impl ImageConfig {
@@ -164,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_read() {
+    fn parses_all_fields() {
         let config = parse(
             r#"{"Entrypoint":["/e"],"Cmd":["a"],"Env":["A=b=c","EMPTY="],"User":"999:999","WorkingDir":"/data",
                 "StopSignal":"SIGINT","ExposedPorts":{"80":{},"53/udp":{}},"Labels":{"k":"v"}}"#,
@@ -188,19 +186,19 @@ mod tests {
     }
 
     #[test]
-    fn null_and_missing_mean_nothing() {
+    fn null_fields_are_unset() {
         let nulls = parse(r#"{"Entrypoint":null,"Cmd":null,"Env":null,"ExposedPorts":null,"Labels":null}"#);
         assert_eq!(nulls, Ok(ImageConfig::default()));
         assert_eq!(parse("null"), Ok(ImageConfig::default()));
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn rejects_env_without_name() {
         assert!(parse(r#"{"Env":["=x"]}"#).is_err());
     }
 
     #[test]
-    fn what_other_engines_overlook_is_no_reason_to_refuse() {
+    fn tolerates_what_other_engines_accept() {
         let config = parse(
             r#"{"ExposedPorts":{"33060-33061/tcp":{},"8080,/tcp":{},"0/tcp":{},"70000":{},"80/icmp":{},"$PORT":{}},
                 "WorkingDir":"app","Entrypoint":[""]}"#,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "sha256:";
 const HEX_LENGTH: usize = 64;
-const READ_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// The SHA-256 digest of some content.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl Digest {
 
     /// Reads `from` to the end and returns the digest and size of its content.
     pub fn of_reader(from: &mut impl Read) -> io::Result<(Self, u64)> {
-        let (mut hasher, mut buffer, mut bytes) = (Hasher::default(), vec![0; READ_BYTES], 0);
+        let (mut hasher, mut buffer, mut bytes) = (Hasher::default(), vec![0; READ_BUFFER_BYTES], 0);
         loop {
             match from.read(&mut buffer)? {
                 0 => return Ok((hasher.finish(), bytes)),
@@ -135,14 +135,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_nothing_is_the_well_known_value() {
+    fn empty_input_has_known_digest() {
         let text = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(Digest::of(b"").to_string(), text);
         assert_eq!(text.parse(), Ok(Digest::of(b"")));
     }
 
     #[test]
-    fn refuses_everything_else() {
+    fn rejects_malformed_digests() {
         let hex = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let refused = [
             String::new(),

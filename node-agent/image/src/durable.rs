@@ -8,24 +8,24 @@ use rustix::fs::{FlockOperation, flock};
 
 /// An `flock` on a lock file, released on drop.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub(crate) struct FileLock {
     _file: File,
 }
 
 /// Whether a file lock is shared or exclusive.
 #[derive(Clone, Copy)]
-pub(crate) enum Sharing {
+pub(crate) enum LockMode {
     Shared,
     Exclusive,
 }
 
-impl Lock {
+impl FileLock {
     /// Blocks until the lock is acquired. Each call reopens the file, so the lock also excludes other threads
     /// of the same process.
-    pub(crate) fn wait(path: &Path, sharing: Sharing) -> io::Result<Self> {
-        let operation = match sharing {
-            Sharing::Shared => FlockOperation::LockShared,
-            Sharing::Exclusive => FlockOperation::LockExclusive,
+    pub(crate) fn acquire(path: &Path, mode: LockMode) -> io::Result<Self> {
+        let operation = match mode {
+            LockMode::Shared => FlockOperation::LockShared,
+            LockMode::Exclusive => FlockOperation::LockExclusive,
         };
         let file = open_lock(path)?;
         flock(&file, operation)?;

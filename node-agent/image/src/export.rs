@@ -9,7 +9,7 @@ use crate::digest::{Blob, Digest};
 use crate::image::Image;
 use crate::import::REF_NAME;
 use crate::manifest::OCI_MANIFEST;
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 use crate::store::ImageStore;
 
 const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
@@ -26,9 +26,9 @@ impl ImageStore {
     /// Writes the image as an OCI layout tar archive that also contains the `manifest.json` of `docker save`.
     /// A Docker-format manifest is converted to OCI, because podman and skopeo reject it in a layout. The
     /// conversion changes its digest.
-    pub fn save(&self, image: &Image, reference: &Reference, writer: impl Write) -> io::Result<()> {
-        let _shared = self.share()?;
-        let text = std::fs::read_to_string(self.blob_path(image.own_manifest()))?;
+    pub fn save(&self, image: &Image, reference: &ImageReference, writer: impl Write) -> io::Result<()> {
+        let _shared = self.lock_shared()?;
+        let text = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;
         let text = MEDIA_TYPES.iter().fold(text, |text, (docker, oci)| text.replace(docker, oci));
         let manifest = Blob { digest: Digest::of(text.as_bytes()), size: text.len() as u64 };
         let mut archive = tar::Builder::new(writer);
@@ -40,7 +40,7 @@ impl ImageStore {
         ] {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
-        for blob in image.blobs().filter(|blob| blob.digest != *image.own_manifest()) {
+        for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
             self.append_blob(&mut archive, &path(blob), blob)?;
         }
         archive.into_inner()?.flush()
@@ -56,13 +56,13 @@ fn path(blob: &Blob) -> String {
     format!("blobs/sha256/{}", blob.digest.hex())
 }
 
-fn docker_contents(image: &Image, reference: &Reference) -> String {
+fn docker_contents(image: &Image, reference: &ImageReference) -> String {
     let tags = Vec::from_iter(reference.tag().map(|_| reference.short()));
     let layers: Vec<_> = image.layers.iter().map(|layer| path(&layer.blob)).collect();
     json!([{ "Config": path(&image.config_blob), "RepoTags": tags, "Layers": layers }]).to_string()
 }
 
-fn index(manifest: &Blob, reference: &Reference) -> String {
+fn index(manifest: &Blob, reference: &ImageReference) -> String {
     json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",

@@ -16,7 +16,7 @@ use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 
 /// The xattr that marks a directory as opaque, hiding its contents in lower layers.
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
-/// The xattr on a layer's root that caches [`Files::high_owners`].
+/// The xattr on a layer's root that caches [`ImageFiles::high_owners`].
 const HIGH_OWNERS: &str = "trusted.dray.high-owners";
 /// Maximum number of UIDs and GIDs above 65535 recorded per layer.
 const HIGH_OWNERS_MAX: usize = 256;
@@ -25,11 +25,11 @@ const LINKS_MAX: usize = 40;
 
 /// A merged, read-only view of a stack of unpacked layers.
 #[derive(Clone, Copy, Debug)]
-pub struct Files<'a> {
+pub struct ImageFiles<'a> {
     layers: &'a [PathBuf],
 }
 
-impl<'a> Files<'a> {
+impl<'a> ImageFiles<'a> {
     /// Creates a view of `layers`, ordered lowest first.
     pub fn new(layers: &'a [PathBuf]) -> Self {
         Self { layers }

@@ -6,13 +6,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::digest::Digest;
-use crate::durable::Lock;
+use crate::durable::FileLock;
 use crate::image::ImageError;
 use crate::store::{ImageStore, StoreError, io_error};
 
 /// The blobs and layers that a garbage collection removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct GcSummary {
     pub blobs: BTreeSet<Digest>,
     /// Diff IDs of the removed unpacked layers.
     pub layers: BTreeSet<Digest>,
@@ -22,7 +22,7 @@ pub struct Collected {
 
 /// An error that prevented some or all of a garbage collection.
 #[derive(Debug, thiserror::Error)]
-pub enum GarbageError {
+pub enum GcError {
     /// An import, unpack or export is in progress. Retry later.
     #[error("the image store is busy")]
     Busy,
@@ -46,37 +46,37 @@ pub enum GarbageError {
 
 /// The blobs and layers that named images reference, which must be kept.
 #[derive(Default)]
-struct Needed {
+struct LiveSet {
     blobs: BTreeSet<Digest>,
     layers: BTreeSet<Digest>,
 }
 
 impl ImageStore {
-    /// Removes the blobs and layers that no named image references. Fails with [`GarbageError::Busy`] instead
+    /// Removes the blobs and layers that no named image references. Fails with [`GcError::Busy`] instead
     /// of waiting if the store is in use.
-    pub fn collect_garbage(&self) -> Result<Collected, GarbageError> {
+    pub fn collect_garbage(&self) -> Result<GcSummary, GcError> {
         let path = self.lock_path();
-        let lock = Lock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
-        let Some(_alone) = lock else { return Err(GarbageError::Busy) };
-        let needed = self.needed()?;
+        let lock = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
+        let Some(_exclusive) = lock else { return Err(GcError::Busy) };
+        let needed = self.live_set()?;
         self.clear_tmp()?;
         let mut sweep = Sweep { tmp: self.tmp_dir(), ..Sweep::default() };
         let blobs = sweep.remove_others(&self.blobs_dir(), &needed.blobs)?;
         let layers = sweep.remove_others(&self.layers_dir(), &needed.layers)?;
         if sweep.failures.is_empty() {
-            Ok(Collected { blobs, layers, blob_bytes: sweep.blob_bytes })
+            Ok(GcSummary { blobs, layers, blob_bytes: sweep.blob_bytes })
         } else {
-            Err(GarbageError::Remove { failures: sweep.failures })
+            Err(GcError::Remove { failures: sweep.failures })
         }
     }
 
-    fn needed(&self) -> Result<Needed, GarbageError> {
-        let mut needed = Needed::default();
+    fn live_set(&self) -> Result<LiveSet, GcError> {
+        let mut needed = LiveSet::default();
         let named: BTreeSet<Digest> = self.list()?.into_values().collect();
         for manifest in named {
             let image = self
                 .image(&manifest)
-                .map_err(|cause| GarbageError::Image { manifest: manifest.clone(), cause })?;
+                .map_err(|cause| GcError::Image { manifest: manifest.clone(), cause })?;
             // The synthetic layer that holds an image's implied directories is named after the manifest
             // digest.
             needed.layers.insert(manifest.clone());

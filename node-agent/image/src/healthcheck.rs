@@ -26,13 +26,13 @@ struct Configuration {
 #[derive(Deserialize)]
 struct Config {
     #[serde(rename = "Healthcheck")]
-    healthcheck: Option<Written>,
+    healthcheck: Option<RawHealthcheck>,
 }
 
 /// The health check as Docker serializes it. Durations are in nanoseconds, and zero means unset.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Written {
+struct RawHealthcheck {
     test: Vec<String>,
     interval: u64,
     timeout: u64,
@@ -44,22 +44,22 @@ impl Healthcheck {
     /// Parses the health check from an image's config. Returns `None` if it is absent, disabled (`NONE`) or
     /// malformed; a malformed health check doesn't invalidate the image.
     pub(crate) fn read(configuration: &[u8]) -> Option<Healthcheck> {
-        let written = serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
+        let raw = serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
         let time = |nanos: u64| Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero());
         Some(Healthcheck {
-            command: command(&written.test)?,
-            interval: time(written.interval),
-            timeout: time(written.timeout),
-            start_period: time(written.start_period),
-            retries: Some(written.retries).filter(|retries| *retries > 0),
+            command: command(&raw.test)?,
+            interval: time(raw.interval),
+            timeout: time(raw.timeout),
+            start_period: time(raw.start_period),
+            retries: Some(raw.retries).filter(|retries| *retries > 0),
         })
     }
 }
 
 fn command(test: &[String]) -> Option<Vec<String>> {
-    let (kind, words) = test.split_first()?;
-    match (kind.as_str(), words) {
-        ("CMD", [_, ..]) => Some(words.to_vec()),
+    let (kind, args) = test.split_first()?;
+    match (kind.as_str(), args) {
+        ("CMD", [_, ..]) => Some(args.to_vec()),
         ("CMD-SHELL", [script]) => Some(vec!["/bin/sh".into(), "-c".into(), script.clone()]),
         _none => None,
     }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_docker_writes() {
+    fn parses_docker_healthchecks() {
         let read = |check: &str| {
             Healthcheck::read(format!(r#"{{"config":{{"Cmd":["x"],"Healthcheck":{check}}}}}"#).as_bytes())
         };

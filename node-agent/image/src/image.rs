@@ -7,7 +7,7 @@ use oci_spec::image::{ImageConfiguration, ImageManifest};
 
 use crate::config::{ConfigError, ImageConfig};
 use crate::healthcheck::Healthcheck;
-use crate::manifest::{Manifest, Platform, PlatformError};
+use crate::manifest::{ManifestOrIndex, Platform, PlatformError};
 use crate::store::ImageStore;
 
 /// Maximum size of a manifest or config. Real ones are small, so anything larger is an attack or a mistake.
@@ -20,7 +20,7 @@ pub struct Image {
     /// index digest.
     pub manifest: Digest,
     /// If `manifest` is an index, the manifest selected from it for this platform.
-    pub chosen: Option<Blob>,
+    pub platform_manifest: Option<Blob>,
     /// The CPU architecture, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
     pub config_blob: Blob,
@@ -82,11 +82,7 @@ pub enum ImageError {
     Platform(#[from] PlatformError),
     /// The manifest and the config list different numbers of layers.
     #[error("manifest {digest} lists {layers} layers, but its config lists {diff_ids}")]
-    LayerCount {
-        digest: Digest,
-        layers: usize,
-        diff_ids: usize,
-    },
+    LayerCount { digest: Digest, layers: usize, diff_ids: usize },
 }
 
 impl ImageStore {
@@ -106,8 +102,11 @@ impl Image {
             read(digest).map_err(|cause| ImageError::Read { document, digest: digest.clone(), cause })
         };
         let named = document("manifest", digest)?;
-        let chosen = parse::<Manifest>("manifest", digest, &named)?.choose(&Platform::host())?;
-        let own = chosen.as_ref().map_or(Ok(named), |chosen| document("manifest", &chosen.digest))?;
+        let platform_manifest =
+            parse::<ManifestOrIndex>("manifest", digest, &named)?.select_platform(&Platform::host())?;
+        let own = platform_manifest
+            .as_ref()
+            .map_or(Ok(named), |platform_manifest| document("manifest", &platform_manifest.digest))?;
         let manifest: ImageManifest = parse("manifest", digest, &own)?;
         let config_blob = blob("manifest", digest, manifest.config())?;
         let bytes = document("configuration", &config_blob.digest)?;
@@ -117,17 +116,20 @@ impl Image {
         let config = ImageConfig { healthcheck: Healthcheck::read(&bytes), ..config };
         let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
         let architecture = configuration.architecture().to_string();
-        Ok(Self { manifest: digest.clone(), chosen, architecture, config_blob, config, layers })
+        Ok(Self { manifest: digest.clone(), platform_manifest, architecture, config_blob, config, layers })
     }
 
     /// The digest of the platform-specific manifest that lists the image's layers, never that of an index.
-    pub fn own_manifest(&self) -> &Digest {
-        self.chosen.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
+    pub fn platform_manifest_digest(&self) -> &Digest {
+        self.platform_manifest.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
     }
 
     /// Returns all of the image's blobs except the top-level manifest or index.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
-        self.chosen.iter().chain([&self.config_blob]).chain(self.layers.iter().map(|layer| &layer.blob))
+        self.platform_manifest
+            .iter()
+            .chain([&self.config_blob])
+            .chain(self.layers.iter().map(|layer| &layer.blob))
     }
 
     /// Total size of [`blobs`](Self::blobs), in bytes.

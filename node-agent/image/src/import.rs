@@ -18,16 +18,16 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use self::source::Source;
+use self::source::ImportSource;
 use self::staging::Staging;
 use crate::config::ImageConfig;
 use crate::digest::Digest;
 use crate::image::{Image, MAX_DOCUMENT_BYTES};
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 use crate::store::ImageStore;
 use crate::stream::read_document;
 
-pub use self::commit::Commit;
+pub use self::commit::CommitOptions;
 pub use self::error::ImportError;
 pub(crate) use self::oci::REF_NAME;
 
@@ -35,7 +35,7 @@ pub(crate) use self::oci::REF_NAME;
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
     /// The name to give the image. If `None`, the names in the archive are used.
-    pub reference: Option<Reference>,
+    pub reference: Option<ImageReference>,
     /// The CPU architecture to select from a multi-platform image, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
     /// Maximum total size of an archive's files after decompression.
@@ -50,8 +50,8 @@ impl Default for ImportOptions {
 
 /// An imported image and the reference that it is stored under.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Imported {
-    pub reference: Reference,
+pub struct ImportedImage {
+    pub reference: ImageReference,
     pub image: Image,
 }
 
@@ -64,9 +64,13 @@ struct Candidate {
 impl ImageStore {
     /// Imports the images in an OCI layout or `docker save` archive, which may be uncompressed, gzip or zstd.
     /// Returns one entry per image name.
-    pub fn import(&self, reader: impl Read, options: &ImportOptions) -> Result<Vec<Imported>, ImportError> {
-        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
-        let source = Source::read_archive(reader, &mut staging)?;
+    pub fn import(
+        &self,
+        reader: impl Read,
+        options: &ImportOptions,
+    ) -> Result<Vec<ImportedImage>, ImportError> {
+        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
+        let source = ImportSource::read_archive(reader, &mut staging)?;
         self.import_source(&source, staging, options)
     }
 
@@ -75,20 +79,20 @@ impl ImageStore {
         &self,
         path: &Path,
         options: &ImportOptions,
-    ) -> Result<Vec<Imported>, ImportError> {
-        let staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
-        self.import_source(&Source::open_directory(path)?, staging, options)
+    ) -> Result<Vec<ImportedImage>, ImportError> {
+        let staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
+        self.import_source(&ImportSource::open_directory(path)?, staging, options)
     }
 
     /// Creates a single-layer image from a tar of a root file system.
     pub fn import_rootfs(
         &self,
         reader: impl Read,
-        reference: Reference,
+        reference: ImageReference,
         config: &ImageConfig,
         options: &ImportOptions,
-    ) -> Result<Imported, ImportError> {
-        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
+    ) -> Result<ImportedImage, ImportError> {
+        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
         let candidate =
             rootfs::build_image(reader, config, &options.architecture, options.max_bytes, &mut staging)?;
         let imported = check_image(&candidate.manifest, reference, &options.architecture, &staging)?;
@@ -98,10 +102,10 @@ impl ImageStore {
 
     fn import_source(
         &self,
-        source: &Source,
+        source: &ImportSource,
         mut staging: Staging<'_>,
         options: &ImportOptions,
-    ) -> Result<Vec<Imported>, ImportError> {
+    ) -> Result<Vec<ImportedImage>, ImportError> {
         let candidates = find_images(source, &mut staging, &options.architecture)?;
         let named = choose(candidates, options.reference.as_ref())?;
         let imported = named
@@ -114,21 +118,21 @@ impl ImageStore {
 
     /// Moves the staged images into the store. Blobs are committed before names, so a name never refers to a
     /// missing blob.
-    fn publish(&self, staging: &mut Staging<'_>, imported: &[Imported]) -> Result<(), ImportError> {
+    fn publish(&self, staging: &mut Staging<'_>, imported: &[ImportedImage]) -> Result<(), ImportError> {
         let mut names = Vec::new();
-        for Imported { reference, image } in imported {
+        for ImportedImage { reference, image } in imported {
             let digests = std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
             staging
                 .commit(digests)
                 .map_err(|cause| ImportError::Commit { manifest: image.manifest.clone(), cause })?;
             names.push((reference.clone(), image.manifest.clone()));
         }
-        self.name_images(&names).map_err(ImportError::Register)
+        self.tag_images(&names).map_err(ImportError::Register)
     }
 }
 
 fn find_images(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
     architecture: &str,
 ) -> Result<Vec<Candidate>, ImportError> {
@@ -141,12 +145,15 @@ fn find_images(
 /// Selects the images to import and the name of each.
 fn choose(
     candidates: Vec<Candidate>,
-    wanted: Option<&Reference>,
-) -> Result<Vec<(Digest, Reference)>, ImportError> {
+    wanted: Option<&ImageReference>,
+) -> Result<Vec<(Digest, ImageReference)>, ImportError> {
     let Some(wanted) = wanted else { return choose_all(candidates) };
     let names: Vec<String> = candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
     let called = |candidate: &Candidate| {
-        candidate.names.iter().any(|name| name.parse::<Reference>().is_ok_and(|name| name == wanted.short()))
+        candidate
+            .names
+            .iter()
+            .any(|name| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short()))
     };
     let pinned = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
     let only = candidates.len() == 1;
@@ -155,13 +162,13 @@ fn choose(
     };
     match wanted.digest() {
         Some(digest) if *digest != chosen.manifest => {
-            Err(ImportError::Pinned { wanted: wanted.clone(), actual: chosen.manifest })
+            Err(ImportError::PinMismatch { wanted: wanted.clone(), actual: chosen.manifest })
         }
         Some(_) | None => Ok(vec![(chosen.manifest, wanted.clone())]),
     }
 }
 
-fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, Reference)>, ImportError> {
+fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, ImageReference)>, ImportError> {
     let mut named = Vec::new();
     for Candidate { manifest, names } in candidates {
         for name in names {
@@ -174,10 +181,10 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, Reference)>, Im
 /// Loads a staged image and verifies its architecture and that all of its blobs are present.
 fn check_image(
     manifest: &Digest,
-    reference: Reference,
+    reference: ImageReference,
     architecture: &str,
     staging: &Staging<'_>,
-) -> Result<Imported, ImportError> {
+) -> Result<ImportedImage, ImportError> {
     let read = |digest: &Digest| read_document(staging.open(digest)?, MAX_DOCUMENT_BYTES);
     let image = Image::read(manifest, read)
         .map_err(|cause| ImportError::Image { manifest: manifest.clone(), cause })?;
@@ -194,14 +201,14 @@ fn check_image(
             return Err(ImportError::WrongSize { entry, expected: blob.size, actual: found.size });
         }
     }
-    Ok(Imported { reference, image })
+    Ok(ImportedImage { reference, image })
 }
 
 /// Stages a generated JSON document. Keys are sorted, so that equal values have equal digests.
 fn stage_json(what: &str, value: &impl Serialize, staging: &mut Staging<'_>) -> Result<Digest, ImportError> {
     let sorted = serde_json::to_value(value).and_then(|value| serde_json::to_vec(&value));
     let bytes = sorted.map_err(|cause| ImportError::Document { path: what.to_owned(), cause })?;
-    staging.add(&bytes[..]).map(|blob| blob.digest).map_err(ImportError::Begin)
+    staging.add(&bytes[..]).map(|blob| blob.digest).map_err(ImportError::Staging)
 }
 
 fn oci_digest(digest: &Digest) -> Result<oci_spec::image::Digest, ImportError> {

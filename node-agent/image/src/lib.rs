@@ -16,7 +16,6 @@
 //! # }
 //! ```
 
-mod arrival;
 mod compression;
 mod config;
 mod digest;
@@ -27,6 +26,7 @@ mod gc;
 mod healthcheck;
 mod image;
 mod import;
+mod ingest;
 mod manifest;
 mod pax;
 mod reference;
@@ -35,18 +35,18 @@ mod store;
 mod stream;
 mod unpack;
 
-pub use arrival::{Arrival, ArrivalError, Claim, Documents};
 pub use compression::Compression;
 pub use config::{ConfigError, ExposedPort, ImageConfig, PortProtocol};
 pub use digest::Blob;
 pub use digest::{Digest, DigestError};
-pub use files::Files;
-pub use gc::{Collected, GarbageError};
+pub use files::ImageFiles;
+pub use gc::{GcError, GcSummary};
 pub use healthcheck::Healthcheck;
 pub use image::{Image, ImageError, Layer, MAX_DOCUMENT_BYTES};
-pub use import::{Commit, ImportError, ImportOptions, Imported};
-pub use manifest::{Descriptor, Manifest, OCI_MANIFEST, Platform, PlatformError};
-pub use reference::{Reference, ReferenceError};
-pub use reserve::Reserve;
+pub use import::{CommitOptions, ImportError, ImportOptions, ImportedImage};
+pub use ingest::{BlobClaim, ImageDocuments, ImageIngest, IngestError};
+pub use manifest::{Descriptor, ManifestOrIndex, OCI_MANIFEST, Platform, PlatformError};
+pub use reference::{ImageReference, ReferenceError};
+pub use reserve::DiskReserve;
 pub use store::{ImageStore, StoreError};
 pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits};

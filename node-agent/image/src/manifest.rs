@@ -14,7 +14,7 @@ pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// An image manifest or index, in OCI or Docker format.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Manifest {
+pub struct ManifestOrIndex {
     pub media_type: Option<String>,
     /// The manifests listed by an index. `None` for a manifest.
     pub manifests: Option<Vec<Descriptor>>,
@@ -50,27 +50,30 @@ pub struct Platform {
 
 /// The error returned when an index has no manifest for the requested platform.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no image found for platform {wanted} (available: {})", offered.join(", "))]
+#[error("no image found for platform {wanted} (available: {})", available.join(", "))]
 pub struct PlatformError {
     pub wanted: String,
     /// The platforms that the index has images for.
-    pub offered: Vec<String>,
+    pub available: Vec<String>,
 }
 
-impl Manifest {
+impl ManifestOrIndex {
     /// Selects the manifest for `wanted` from an index. Returns `None` if this document is not an index. If
     /// `wanted` has no variant, the lowest variant is selected, because it runs on the most CPUs.
-    pub fn choose(&self, wanted: &Platform) -> Result<Option<Blob>, PlatformError> {
+    pub fn select_platform(&self, wanted: &Platform) -> Result<Option<Blob>, PlatformError> {
         let Some(listed) = &self.manifests else { return Ok(None) };
         let fitting =
-            listed.iter().filter(|entry| entry.platform.as_ref().is_none_or(|has| has.fits(wanted)));
+            listed.iter().filter(|entry| entry.platform.as_ref().is_none_or(|has| has.matches(wanted)));
         let best = fitting
             .min_by_key(|entry| (entry.platform.is_none(), entry.platform.as_ref().map(|p| &p.variant)));
         best.map(|entry| Some(entry.blob())).ok_or_else(|| {
             // Docker lists attestations as images for `unknown/unknown`.
             let offered =
                 listed.iter().filter_map(|entry| entry.platform.as_ref()).filter(|p| p.os != "unknown");
-            PlatformError { wanted: wanted.to_string(), offered: offered.map(Platform::to_string).collect() }
+            PlatformError {
+                wanted: wanted.to_string(),
+                available: offered.map(Platform::to_string).collect(),
+            }
         })
     }
 }
@@ -89,7 +92,7 @@ impl Platform {
     }
 
     /// Whether an image built for this platform satisfies `wanted`.
-    pub fn fits(&self, wanted: &Self) -> bool {
+    pub fn matches(&self, wanted: &Self) -> bool {
         (&self.os, &self.architecture) == (&wanted.os, &wanted.architecture)
             && (wanted.variant.is_none() || self.variant == wanted.variant)
     }
@@ -102,7 +105,11 @@ impl FromStr for Platform {
         let (os, architecture, variant) = match text.split('/').collect::<Vec<_>>()[..] {
             [os, architecture] => (os, architecture, None),
             [os, architecture, variant] => (os, architecture, Some(variant.to_owned())),
-            _ => return Err(format!("invalid platform {text:?}: expected a value like linux/amd64 or linux/amd64/v3")),
+            _ => {
+                return Err(format!(
+                    "invalid platform {text:?}: expected a value like linux/amd64 or linux/amd64/v3"
+                ));
+            }
         };
         Ok(Self { os: os.into(), architecture: architecture.into(), variant })
     }
@@ -130,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_gives_the_manifest_for_a_platform() {
+    fn selects_manifest_by_platform() {
         let offered = ["windows/amd64", "linux/amd64/v3", "linux/amd64", "linux/arm64/v8", "unknown/unknown"];
         let entry = |text: &str| Descriptor {
             media_type: String::new(),
@@ -139,15 +146,21 @@ mod tests {
             platform: text.parse().ok(),
             annotations: None,
         };
-        let index = Manifest {
+        let index = ManifestOrIndex {
             media_type: None,
             manifests: Some(offered.map(entry).into()),
             config: None,
             layers: None,
         };
         for (wanted, chosen) in [("linux/amd64", 2), ("linux/amd64/v3", 1), ("linux/arm64", 3)] {
-            assert_eq!(index.choose(&wanted.parse().unwrap()), Ok(Some(entry(offered[chosen]).blob())));
+            assert_eq!(
+                index.select_platform(&wanted.parse().unwrap()),
+                Ok(Some(entry(offered[chosen]).blob()))
+            );
         }
-        assert_eq!(index.choose(&"linux/s390x".parse().unwrap()).unwrap_err().offered, offered[..4]);
+        assert_eq!(
+            index.select_platform(&"linux/s390x".parse().unwrap()).unwrap_err().available,
+            offered[..4]
+        );
     }
 }

@@ -12,11 +12,11 @@ pub(crate) const BLOCK_BYTES: usize = 512;
 
 /// The pax key-value records of one tar entry, in archive order.
 #[derive(Debug, Default)]
-pub(crate) struct Records<'a>(Vec<(&'a [u8], &'a [u8])>);
+pub(crate) struct PaxRecords<'a>(Vec<(&'a [u8], &'a [u8])>);
 
-impl<'a> Records<'a> {
+impl<'a> PaxRecords<'a> {
     /// Extracts the records from the raw bytes between the content of one entry and the content of the next.
-    pub(crate) fn of_headers(bytes: &'a [u8]) -> io::Result<Self> {
+    pub(crate) fn from_headers(bytes: &'a [u8]) -> io::Result<Self> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed extended header");
         // Skip the previous entry's padding.
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
@@ -70,11 +70,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_ends_where_its_length_says() {
-        let records = Records::parse(b"9 a=x\n\ny\n6 b==\n").expect("records");
+    fn records_are_delimited_by_length() {
+        let records = PaxRecords::parse(b"9 a=x\n\ny\n6 b==\n").expect("records");
         assert_eq!((records.get("a"), records.get("b")), (Some(&b"x\n\ny"[..]), Some(&b"="[..])));
         for malformed in ["0 a=b\n", "7 a=b\n", "5 a=b\n", "6 a-b\n", "a=b\n"] {
-            assert!(Records::parse(malformed.as_bytes()).is_none(), "{malformed:?}");
+            assert!(PaxRecords::parse(malformed.as_bytes()).is_none(), "{malformed:?}");
         }
     }
 }

@@ -19,7 +19,7 @@ const MAX_TAG: usize = 128;
 /// A parsed, normalized image reference.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Reference {
+pub struct ImageReference {
     name: String,
     tag: Option<String>,
     digest: Option<Digest>,
@@ -47,18 +47,13 @@ pub enum ReferenceError {
     },
     /// The name is too long.
     #[error("invalid image reference `{text}`: the name exceeds {MAX_NAME} bytes")]
-    Long {
-        text: String,
-    },
+    NameTooLong { text: String },
     /// The tag violates the reference grammar.
     #[error(
         "invalid image reference `{text}`: tag `{tag}` must be at most {MAX_TAG} letters, digits, `_`, `.` or `-`, \
         and must not start with `.` or `-`"
     )]
-    Tag {
-        text: String,
-        tag: String,
-    },
+    Tag { text: String, tag: String },
     /// The digest is not a valid SHA-256 digest.
     #[error("invalid image reference `{text}`")]
     Digest {
@@ -68,7 +63,7 @@ pub enum ReferenceError {
     },
 }
 
-impl Reference {
+impl ImageReference {
     /// Host and path, without tag and digest.
     pub fn name(&self) -> &str {
         &self.name
@@ -97,7 +92,7 @@ impl Reference {
     }
 }
 
-impl FromStr for Reference {
+impl FromStr for ImageReference {
     type Err = ReferenceError;
 
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
@@ -112,11 +107,11 @@ impl FromStr for Reference {
         }
         let implied = if digest.is_none() { Some(DEFAULT_TAG) } else { None };
         let tag = tag.or(implied).map(str::to_owned);
-        Ok(Self { name: short(name).to_owned(), tag, digest })
+        Ok(Self { name: strip_default_prefix(name).to_owned(), tag, digest })
     }
 }
 
-impl TryFrom<String> for Reference {
+impl TryFrom<String> for ImageReference {
     type Error = ReferenceError;
 
     fn try_from(text: String) -> Result<Self, ReferenceError> {
@@ -124,13 +119,13 @@ impl TryFrom<String> for Reference {
     }
 }
 
-impl From<Reference> for String {
-    fn from(reference: Reference) -> Self {
+impl From<ImageReference> for String {
+    fn from(reference: ImageReference) -> Self {
         reference.to_string()
     }
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for ImageReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
         if let Some(tag) = &self.tag {
@@ -144,7 +139,7 @@ impl fmt::Display for Reference {
 }
 
 /// Strips the default `docker.io/` and `library/` prefixes, as `docker` does.
-fn short(name: &str) -> &str {
+fn strip_default_prefix(name: &str) -> &str {
     let path = name.strip_prefix("docker.io/").unwrap_or(name);
     path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path)
 }
@@ -169,7 +164,7 @@ fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
         return Err(ReferenceError::Empty { text: text.to_owned(), part: "name" });
     }
     if name.len() > MAX_NAME {
-        return Err(ReferenceError::Long { text: text.to_owned() });
+        return Err(ReferenceError::NameTooLong { text: text.to_owned() });
     }
     let path = match name.split_once('/') {
         Some((host, path)) if is_host(host) => path,
@@ -228,7 +223,7 @@ mod tests {
     const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn parses_and_normalises() {
+    fn parses_and_normalizes() {
         let pinned = format!("redis@{DIGEST}");
         let both = format!("a/b:1@{DIGEST}");
         let table = [
@@ -249,7 +244,7 @@ mod tests {
             (&both, &both, "a/b", Some("1")),
         ];
         for (text, display, name, tag) in table {
-            let reference: Reference = text.parse().expect(text);
+            let reference: ImageReference = text.parse().expect(text);
             assert_eq!(reference.to_string(), display);
             assert_eq!((reference.name(), reference.tag()), (name, tag), "{text}");
             assert_eq!(reference.to_string().parse(), Ok(reference), "{text} survives a round trip");
@@ -257,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_breaks_the_grammar() {
+    fn rejects_invalid_references() {
         let long = "a".repeat(256);
         let long_tag = format!("a:{}", "t".repeat(129));
         let refused = [
@@ -288,7 +283,7 @@ mod tests {
             &long_tag,
         ];
         for text in refused {
-            assert!(text.parse::<Reference>().is_err(), "{text}");
+            assert!(text.parse::<ImageReference>().is_err(), "{text}");
         }
     }
 }

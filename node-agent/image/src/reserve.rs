@@ -4,18 +4,18 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 
 /// Number of bytes read between two checks of the free disk space.
-const LOOK_EVERY_BYTES: usize = 256 << 10;
+const CHECK_INTERVAL_BYTES: usize = 256 << 10;
 
 /// Free disk space that incoming data, such as images, must not use up.
 #[derive(Clone, Debug)]
-pub struct Reserve {
+pub struct DiskReserve {
     /// Any directory on the file system to check.
     pub dir: PathBuf,
     /// Number of bytes to keep free.
     pub bytes: u64,
 }
 
-impl Reserve {
+impl DiskReserve {
     /// Returns the file system's free bytes, including the reserve.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.dir)?;
@@ -29,27 +29,28 @@ impl Reserve {
             return Ok(());
         }
         let (dir, mib) = (self.dir.display(), self.bytes >> 20);
-        let text =
-            format!("insufficient disk space for {dir}: less than the reserve of {mib} MiB is free (`limits.disk_reserve`)");
+        let text = format!(
+            "insufficient disk space for {dir}: less than the reserve of {mib} MiB is free (`limits.disk_reserve`)"
+        );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
     /// Wraps a reader whose data is being written to this disk. Reads fail once free space drops below the
     /// reserve.
     pub fn guard<R: Read>(&self, inner: R) -> impl Read {
-        Guarded { inner, reserve: self, unchecked_bytes: LOOK_EVERY_BYTES }
+        Guarded { inner, reserve: self, unchecked_bytes: CHECK_INTERVAL_BYTES }
     }
 }
 
 struct Guarded<'r, R> {
     inner: R,
-    reserve: &'r Reserve,
+    reserve: &'r DiskReserve,
     unchecked_bytes: usize,
 }
 
 impl<R: Read> Read for Guarded<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.unchecked_bytes >= LOOK_EVERY_BYTES {
+        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
             self.reserve.check()?;
             self.unchecked_bytes = 0;
         }

@@ -21,15 +21,15 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::durable::{Lock, Sharing};
-use crate::reference::Reference;
-use crate::reserve::Reserve;
+use crate::durable::{FileLock, LockMode};
+use crate::reference::ImageReference;
+use crate::reserve::DiskReserve;
 
 /// An image store in a directory.
 #[derive(Clone, Debug)]
 pub struct ImageStore {
     root: PathBuf,
-    pub(crate) reserve: Reserve,
+    pub(crate) reserve: DiskReserve,
 }
 
 /// An error accessing the image store or updating its references.
@@ -56,14 +56,14 @@ pub enum StoreError {
 /// The content of `references.json`.
 #[derive(Default, Serialize, Deserialize)]
 struct References {
-    references: BTreeMap<Reference, Digest>,
+    references: BTreeMap<ImageReference, Digest>,
 }
 
 impl ImageStore {
     /// Opens the store, creating any missing directories and removing leftovers from a crash.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
-        let store = Self { reserve: Reserve { dir: root.clone(), bytes: 0 }, root };
+        let store = Self { reserve: DiskReserve { dir: root.clone(), bytes: 0 }, root };
         for dir in [store.blobs_dir(), store.layers_dir(), store.tmp_dir()] {
             // Mode 0700, because layers contain setuid binaries that host users must not be able to run.
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
@@ -71,7 +71,7 @@ impl ImageStore {
         }
         // If another process holds the lock, the files in tmp/ may be in use.
         let path = store.lock_path();
-        if let Some(_lock) = Lock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))? {
+        if let Some(_lock) = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))? {
             store.clear_tmp()?;
         }
         Ok(store)
@@ -90,15 +90,15 @@ impl ImageStore {
     }
 
     /// Returns every image reference with its manifest digest.
-    pub fn list(&self) -> Result<BTreeMap<Reference, Digest>, StoreError> {
+    pub fn list(&self) -> Result<BTreeMap<ImageReference, Digest>, StoreError> {
         Ok(self.read_references()?.references)
     }
 
     /// Removes the current or former association of `reference` with `manifest`, and returns whether there
     /// was one. The content remains until [`collect_garbage`](Self::collect_garbage) runs.
-    pub fn remove(&self, reference: &Reference, manifest: &Digest) -> Result<bool, StoreError> {
+    pub fn remove(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
         let pinned = reference.pinned(manifest);
-        self.change_references(|references| {
+        self.update_references(|references| {
             let before = references.len();
             references.retain(|name, digest| name.pinned(digest) != pinned);
             references.len() < before
@@ -107,19 +107,19 @@ impl ImageStore {
 
     /// Adds `reference` to an image that is already named in the store. Returns `false` if there is no such
     /// image.
-    pub fn name(&self, reference: &Reference, manifest: &Digest) -> Result<bool, StoreError> {
-        let _shared = self.share().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
+    pub fn tag(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
+        let _shared = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         let known = self.list()?.values().any(|digest| digest == manifest);
         if known {
-            self.name_images(&[(reference.clone(), manifest.clone())])?;
+            self.tag_images(&[(reference.clone(), manifest.clone())])?;
         }
         Ok(known)
     }
 
     /// Points references at manifests that are already in the store. If a reference pointed to another image,
     /// that image stays named by the reference pinned to its digest.
-    pub(crate) fn name_images(&self, named: &[(Reference, Digest)]) -> Result<(), StoreError> {
-        self.change_references(|references| {
+    pub(crate) fn tag_images(&self, named: &[(ImageReference, Digest)]) -> Result<(), StoreError> {
+        self.update_references(|references| {
             for (reference, digest) in named {
                 references.remove(&reference.pinned(digest));
                 let former = references.insert(reference.clone(), digest.clone());
@@ -130,12 +130,13 @@ impl ImageStore {
         })
     }
 
-    fn change_references<T>(
+    fn update_references<T>(
         &self,
-        change: impl FnOnce(&mut BTreeMap<Reference, Digest>) -> T,
+        change: impl FnOnce(&mut BTreeMap<ImageReference, Digest>) -> T,
     ) -> Result<T, StoreError> {
         let lock = self.root.join("references.lock");
-        let _lock = Lock::wait(&lock, Sharing::Exclusive).map_err(|cause| io_error("lock", &lock, cause))?;
+        let _lock =
+            FileLock::acquire(&lock, LockMode::Exclusive).map_err(|cause| io_error("lock", &lock, cause))?;
         let mut references = self.read_references()?;
         let result = change(&mut references.references);
         let path = self.references_path();
@@ -174,8 +175,8 @@ impl ImageStore {
     }
 
     /// Takes the store lock in shared mode, which blocks garbage collection.
-    pub(crate) fn share(&self) -> io::Result<Lock> {
-        Lock::wait(&self.lock_path(), Sharing::Shared)
+    pub(crate) fn lock_shared(&self) -> io::Result<FileLock> {
+        FileLock::acquire(&self.lock_path(), LockMode::Shared)
     }
 
     /// Returns the path of a blob, whether or not it exists. The file must not be modified.
@@ -225,26 +226,26 @@ mod tests {
         (dir, store)
     }
 
-    fn reference(text: &str) -> Reference {
+    fn reference(text: &str) -> ImageReference {
         text.parse().expect("reference")
     }
 
     #[test]
-    fn names_are_kept() {
+    fn references_persist_across_reopen() {
         let (dir, store) = store();
         let digest = Digest::of(b"manifest");
-        store.name_images(&[(reference("a:1"), digest.clone())]).expect("name");
+        store.tag_images(&[(reference("a:1"), digest.clone())]).expect("name");
         let again = ImageStore::open(dir.path()).expect("open");
         assert_eq!(again.list().expect("read"), BTreeMap::from([(reference("a:1"), digest)]));
     }
 
     #[test]
-    fn what_a_name_led_to_stays_until_it_is_removed() {
+    fn retagged_image_stays_until_removed() {
         let (_dir, store) = store();
         let (old, new) = (Digest::of(b"old"), Digest::of(b"new"));
         let name = reference("a:1");
         let list = || store.list().expect("list").into_keys().collect::<Vec<_>>();
-        let import = |digest: &Digest| store.name_images(&[(name.clone(), digest.clone())]).expect("name");
+        let import = |digest: &Digest| store.tag_images(&[(name.clone(), digest.clone())]).expect("name");
         import(&old);
         import(&new);
         assert_eq!(list(), [name.clone(), name.pinned(&old)]);
@@ -254,27 +255,27 @@ mod tests {
         assert!(store.remove(&name, &new).expect("remove"));
         assert!(!store.remove(&name, &new).expect("remove"));
         assert_eq!(list(), std::slice::from_ref(&name));
-        assert!(store.name(&reference("b:1"), &old).expect("name"));
-        assert!(!store.name(&reference("c:1"), &new).expect("name"));
+        assert!(store.tag(&reference("b:1"), &old).expect("name"));
+        assert!(!store.tag(&reference("c:1"), &new).expect("name"));
         assert_eq!(list(), [name, reference("b:1")]);
     }
 
     #[test]
-    fn nobody_else_can_reach_the_layers() {
+    fn directories_are_private() {
         let (dir, _) = store();
         let mode = |path| fs::metadata(dir.path().join(path)).expect("metadata").permissions().mode() & 0o777;
         assert_eq!((mode("layers"), mode("blobs"), mode("tmp")), (0o700, 0o700, 0o700));
     }
 
     #[test]
-    fn a_damaged_table_is_an_error_not_an_empty_store() {
+    fn corrupt_references_file_is_an_error() {
         let (dir, store) = store();
         fs::write(dir.path().join("references.json"), "{\"references\": {").expect("write");
         assert!(matches!(store.list(), Err(StoreError::References { .. })));
     }
 
     #[test]
-    fn writers_of_names_do_not_lose_each_others() {
+    fn concurrent_tagging_loses_no_references() {
         let (_dir, store) = store();
         std::thread::scope(|scope| {
             for thread in 0..4 {
@@ -282,7 +283,7 @@ mod tests {
                 scope.spawn(move || {
                     for n in 0..10 {
                         let name = reference(&format!("t{thread}:{n}"));
-                        store.name_images(&[(name, Digest::of(b"x"))]).expect("name");
+                        store.tag_images(&[(name, Digest::of(b"x"))]).expect("name");
                     }
                 });
             }
@@ -291,11 +292,11 @@ mod tests {
     }
 
     #[test]
-    fn opening_clears_what_a_crash_left_unless_someone_works() {
+    fn open_clears_tmp_unless_store_is_in_use() {
         let (dir, store) = store();
         let left = dir.path().join("tmp/left");
         fs::create_dir(&left).expect("create");
-        let working = store.share().expect("lock");
+        let working = store.lock_shared().expect("lock");
         ImageStore::open(dir.path()).expect("open");
         assert!(left.exists());
         drop(working);

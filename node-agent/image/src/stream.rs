@@ -11,13 +11,13 @@ use crate::digest::{Digest, Hasher};
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// A reader that hashes and counts the bytes read through it.
-pub(crate) struct Hashing<R> {
+pub(crate) struct HashingReader<R> {
     inner: R,
     hasher: Hasher,
     bytes: u64,
 }
 
-impl<R: Read> Hashing<R> {
+impl<R: Read> HashingReader<R> {
     pub(crate) fn new(inner: R) -> Self {
         Self { inner, hasher: Hasher::default(), bytes: 0 }
     }
@@ -28,7 +28,7 @@ impl<R: Read> Hashing<R> {
     }
 }
 
-impl<R: Read> Read for Hashing<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.hasher.update(&buffer[..count]);
@@ -38,19 +38,19 @@ impl<R: Read> Read for Hashing<R> {
 }
 
 /// A reader that fails once its limit is exceeded, unlike `Take`, which reports end of file.
-pub(crate) struct Limited<R> {
+pub(crate) struct LimitedReader<R> {
     inner: R,
     limit: u64,
     left: u64,
 }
 
-impl<R: Read> Limited<R> {
+impl<R: Read> LimitedReader<R> {
     pub(crate) fn new(inner: R, limit: u64) -> Self {
         Self { inner, limit, left: limit }
     }
 }
 
-impl<R: Read> Read for Limited<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.left = self.left.checked_sub(count as u64).ok_or_else(|| too_large(self.limit))?;
@@ -65,19 +65,19 @@ fn too_large(limit: u64) -> io::Error {
 /// Reads a small document into memory. Fails if it is larger than `limit` bytes.
 pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut document = Vec::new();
-    Limited::new(reader, limit).read_to_end(&mut document)?;
+    LimitedReader::new(reader, limit).read_to_end(&mut document)?;
     Ok(document)
 }
 
 /// A reader that records and limits the header bytes that the tar reader consumes between entries. Entry
 /// content passes through unchanged.
-pub(crate) struct Metered<R> {
+pub(crate) struct HeaderRecorder<R> {
     inner: R,
     /// The header bytes read so far, or `None` while an entry's content is being read.
     headers: Rc<RefCell<Option<Vec<u8>>>>,
 }
 
-impl<R: Read> Read for Metered<R> {
+impl<R: Read> Read for HeaderRecorder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         if let Some(headers) = self.headers.borrow_mut().as_mut() {
@@ -109,7 +109,7 @@ impl<E> WalkError<E> {
 }
 
 /// A tar entry as passed to the visitor of [`each_entry`].
-pub(crate) type Entry<'a, R> = tar::Entry<'a, Metered<R>>;
+pub(crate) type Entry<'a, R> = tar::Entry<'a, HeaderRecorder<R>>;
 
 /// Visits a tar's entries in order, then drains the reader so that a hash covers the entire archive.
 pub(crate) fn each_entry<R: Read, E>(
@@ -127,13 +127,15 @@ pub(crate) fn each_entry_with_headers<R: Read, E>(
     mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
 ) -> Result<(), WalkError<E>> {
     let headers = Rc::new(RefCell::new(Some(Vec::new())));
-    let mut archive = tar::Archive::new(Metered { inner: reader, headers: Rc::clone(&headers) });
+    let mut archive = tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&headers) });
     let mut seen = 0_u64;
     for entry in archive.entries().map_err(WalkError::Archive)? {
         let mut entry = entry.map_err(WalkError::Archive)?;
         seen += 1;
         if seen > max_entries {
-            return Err(WalkError::Archive(io::Error::other(format!("archive exceeds the limit of {max_entries} entries"))));
+            return Err(WalkError::Archive(io::Error::other(format!(
+                "archive exceeds the limit of {max_entries} entries"
+            ))));
         }
         visit(&mut entry, &headers.take().unwrap_or_default()).map_err(WalkError::Visit)?;
         io::copy(&mut entry, &mut io::sink()).map_err(WalkError::Archive)?;
@@ -148,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limited_passes_up_to_the_limit_and_fails_beyond() {
+    fn limited_reader_fails_beyond_limit() {
         assert_eq!(read_document(&b"12345"[..], 5).expect("fits"), b"12345");
         assert_eq!(
             read_document(&b"123456"[..], 5).expect_err("too large").kind(),
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_extended_header_is_refused_before_it_fills_memory() {
+    fn rejects_oversized_extended_header() {
         let mut header = tar::Header::new_ustar();
         header.set_entry_type(tar::EntryType::XHeader);
         header.set_size(1 << 40);
@@ -168,9 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_covers_what_follows_the_end_of_the_archive() {
+    fn hash_covers_trailing_bytes() {
         let archive = [&[0_u8; 1024][..], b"trailing"].concat();
-        let mut hashing = Hashing::new(&archive[..]);
+        let mut hashing = HashingReader::new(&archive[..]);
         assert!(each_entry::<_, ()>(&mut hashing, 0, |_| Ok(())).is_ok());
         assert_eq!(hashing.finish(), (Digest::of(&archive), 1032));
     }

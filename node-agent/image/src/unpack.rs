@@ -26,10 +26,10 @@ use tempfile::TempDir;
 
 use crate::compression::Decompressed;
 use crate::digest::Digest;
-use crate::durable::{self, Lock, Sharing};
+use crate::durable::{self, FileLock, LockMode};
 use crate::image::{Image, Layer};
 use crate::store::ImageStore;
-use crate::stream::{Hashing, Limited};
+use crate::stream::{HashingReader, LimitedReader};
 
 pub use self::entry::EntryError;
 
@@ -70,10 +70,7 @@ pub enum UnpackError {
     },
     /// The total size of the unpacked layers exceeds the limit.
     #[error("unpacked size of image {image} exceeds the limit of {limit} bytes (`limits.image`)")]
-    TooLarge {
-        image: Digest,
-        limit: u64,
-    },
+    TooLarge { image: Digest, limit: u64 },
     /// Unpacking one of the layers failed.
     #[error("failed to unpack layer {layer} of image {image}")]
     Layer {
@@ -90,7 +87,7 @@ pub enum UnpackError {
 pub enum LayerError {
     /// Setting up the working directory failed, for example for lack of space or permission.
     #[error("failed to prepare a directory for the layer")]
-    Begin(#[source] io::Error),
+    Prepare(#[source] io::Error),
     /// The blob is unreadable, truncated, corrupt or larger than the limit.
     #[error("failed to read the layer archive")]
     Archive(#[source] io::Error),
@@ -104,10 +101,7 @@ pub enum LayerError {
     },
     /// The uncompressed layer's digest doesn't match the diff ID in the image config.
     #[error("diff ID mismatch: the uncompressed layer has digest {actual}, expected {expected}")]
-    DiffId {
-        expected: Digest,
-        actual: Digest,
-    },
+    DiffId { expected: Digest, actual: Digest },
     /// The unpacked directory could not be moved into the store.
     #[error("failed to store the unpacked layer")]
     Publish(#[source] io::Error),
@@ -118,7 +112,7 @@ impl ImageStore {
     /// expects the opposite order.
     pub fn unpack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
-        let _shared = self.share().map_err(lock_error)?;
+        let _shared = self.lock_shared().map_err(lock_error)?;
         let mut bytes = 0;
         for layer in &image.layers {
             bytes += self.ensure_layer(layer, limits).map_err(|cause| UnpackError::Layer {
@@ -144,7 +138,7 @@ impl ImageStore {
                 io::copy(tar, &mut io::sink()).map(drop).map_err(LayerError::Archive)
             })?,
         };
-        self.note_verified(layer, bytes);
+        self.mark_verified(layer, bytes);
         Ok(bytes)
     }
 
@@ -162,7 +156,7 @@ impl ImageStore {
         }
         // Many tasks with the same image may start at once. One unpacks the layer, and the others wait here.
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
-        let _alone = Lock::wait(&lock, Sharing::Exclusive).map_err(LayerError::Begin)?;
+        let _exclusive = FileLock::acquire(&lock, LockMode::Exclusive).map_err(LayerError::Prepare)?;
         if path.is_dir() {
             return Ok(None);
         }
@@ -176,9 +170,9 @@ impl ImageStore {
         limits: &UnpackLimits,
         path: &Path,
     ) -> Result<u64, LayerError> {
-        let dir = TempDir::with_prefix_in("layer-", self.tmp_dir()).map_err(LayerError::Begin)?;
+        let dir = TempDir::with_prefix_in("layer-", self.tmp_dir()).map_err(LayerError::Prepare)?;
         let root = dir.path().join("root");
-        std::fs::create_dir(&root).map_err(LayerError::Begin)?;
+        std::fs::create_dir(&root).map_err(LayerError::Prepare)?;
         let bytes =
             read_layer(layer, blob, limits, |tar| layer::unpack(self.reserve.guard(tar), &root, limits))?;
         publish(&root, path).map_err(LayerError::Publish)?;
@@ -196,7 +190,7 @@ fn read_layer(
 ) -> Result<u64, LayerError> {
     let plain =
         Decompressed::new(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
-    let mut hashing = Hashing::new(Limited::new(plain, limits.max_bytes));
+    let mut hashing = HashingReader::new(LimitedReader::new(plain, limits.max_bytes));
     // Buffer, because decompression and hashing are faster in large chunks than in the tar reader's small
     // reads.
     read(&mut BufReader::with_capacity(READ_BUFFER, &mut hashing))?;

@@ -8,12 +8,12 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use container_image::{Files, ImportError, ImportOptions, UnpackLimits};
-use fixture::{Parts, Tar, TestStore, header};
+use container_image::{ImageFiles, ImportError, ImportOptions, UnpackLimits};
+use fixture::{Tar, TestImage, TestStore, header};
 use tar::EntryType;
 
 fn stack(test: &TestStore, name: &str, layers: Vec<Vec<u8>>) -> Vec<PathBuf> {
-    let image = test.import(&Parts::plain(name, layers).oci_archive());
+    let image = test.import(&TestImage::plain(name, layers).oci_archive());
     test.store.stack(&image, &UnpackLimits::default()).expect("stack")
 }
 
@@ -28,7 +28,7 @@ fn in_overlay(layers: &[PathBuf], script: &str) -> String {
 }
 
 #[test]
-fn a_root_file_system_is_recognised_whatever_it_contains() {
+fn detects_root_file_system_archives() {
     let many = (0..100_001).fold(Tar::new(), |tar, n| tar.dir(&format!("data/{n}")));
     let web_app = Tar::new().file("manifest.json", b"{}").file("usr/bin/server", b"");
     for archive in [many, web_app] {
@@ -38,7 +38,7 @@ fn a_root_file_system_is_recognised_whatever_it_contains() {
 }
 
 #[test]
-fn sparse_files_keep_their_names_and_holes_in_every_format() {
+fn all_sparse_formats_keep_names_and_holes() {
     let dir = tempfile::tempdir().expect("directory");
     let file = File::create(dir.path().join("data.img")).expect("create");
     (1..=70).for_each(|part| file.write_all_at(b"part", part * 200_000).expect("write"));
@@ -56,17 +56,17 @@ fn sparse_files_keep_their_names_and_holes_in_every_format() {
 }
 
 #[test]
-fn a_sparse_file_with_impossible_parts_is_refused() {
+fn rejects_invalid_sparse_map() {
     for map in ["0,2,1,2", "99,4", "0", "0,9", "18446744073709551615,2"] {
         let layer = Tar::new().pax(&[("GNU.sparse.size", "100"), ("GNU.sparse.map", map)]).file("f", b"data");
         let test = TestStore::new();
-        let image = test.import(&Parts::plain("a:1", vec![layer.finish()]).oci_archive());
+        let image = test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive());
         assert!(test.store.unpack(&image, &UnpackLimits::default()).is_err(), "{map}");
     }
 }
 
 #[test]
-fn implied_directories_keep_what_the_lower_layers_of_each_image_say() {
+fn implied_directories_inherit_lower_layer_metadata() {
     let mut home = header(EntryType::Directory, 0o700);
     home.set_uid(1000);
     let dir = |tar: Tar, path, mode| tar.entry(path, EntryType::Directory, mode, b"");
@@ -91,7 +91,7 @@ fn implied_directories_keep_what_the_lower_layers_of_each_image_say() {
 }
 
 #[test]
-fn unusual_headers_are_understood() {
+fn accepts_unusual_headers() {
     // The bits of DAC_OVERRIDE and FOWNER together form a line feed byte (0x0a).
     let capabilities = format!("\x01\0\0\x02\n{}", "\0".repeat(15));
     let mut blank = header(EntryType::Regular, 0o644);
@@ -112,19 +112,19 @@ fn unusual_headers_are_understood() {
         .expect("attribute");
     assert_eq!(value, capabilities.as_bytes());
     for _found_then_remembered in 0..2 {
-        assert_eq!(Files::new(&layers).high_owners().expect("owners"), [1_000_680_000].into());
+        assert_eq!(ImageFiles::new(&layers).high_owners().expect("owners"), [1_000_680_000].into());
     }
 }
 
 #[test]
-fn files_are_found_as_in_the_overlay_and_never_on_the_node() {
+fn lookup_matches_overlayfs_and_stays_in_image() {
     let base = Tar::new().file("usr/bin/sh", b"old").file("gone", b"x").file("opaque/hidden", b"x");
     let base = base.symlink("bin", "usr/bin").symlink("var/run", "../run").symlink("loop", "loop");
     let top = Tar::new().file("usr/bin/sh", b"new").file(".wh.gone", b"").file("opaque/.wh..wh..opq", b"");
     let top = top.symlink("out", "/etc").symlink("up", "../../../../../../etc").device("zero", 1, 5);
     let test = TestStore::new();
     let layers = stack(&test, "a:1", vec![base.finish(), top.finish()]);
-    let files = Files::new(&layers);
+    let files = ImageFiles::new(&layers);
     assert_eq!(files.head(Path::new("/bin/../bin/./sh"), 9).expect("read"), b"new");
     for path in ["/gone", "/opaque/hidden", "/out/passwd", "/up/passwd", "/loop/x", "/zero"] {
         assert!(files.open(Path::new(path)).is_none(), "{path}");

@@ -4,11 +4,11 @@ mod fixture;
 
 use std::fs;
 
-use container_image::{Digest, ImageConfig, ImportError, ImportOptions, Reference, UnpackLimits};
-use fixture::{Parts, Tar, TestStore, descriptor, gzip, small_parts, zstd};
+use container_image::{Digest, ImageConfig, ImageReference, ImportError, ImportOptions, UnpackLimits};
+use fixture::{Tar, TestImage, TestStore, descriptor, gzip, small_image, zstd};
 use serde_json::json;
 
-fn reference(text: &str) -> Reference {
+fn reference(text: &str) -> ImageReference {
     text.parse().expect("reference")
 }
 
@@ -28,13 +28,13 @@ fn check_small(archive: &[u8]) {
 }
 
 #[test]
-fn all_archives_with_all_compressions() {
-    let plain = small_parts();
+fn imports_all_formats_and_compressions() {
+    let plain = small_image();
     let layers = || plain.layers.clone();
     for parts in [
-        small_parts(),
-        Parts::stored("app:1", layers(), |l| gzip(&l)),
-        Parts::stored("app:1", layers(), |l| zstd(&l)),
+        small_image(),
+        TestImage::stored("app:1", layers(), |l| gzip(&l)),
+        TestImage::stored("app:1", layers(), |l| zstd(&l)),
     ] {
         check_small(&parts.oci_archive());
         check_small(&gzip(&parts.oci_archive()));
@@ -44,26 +44,26 @@ fn all_archives_with_all_compressions() {
 }
 
 #[test]
-fn a_directory_is_read_without_taking_more_than_the_image() {
+fn directory_import_skips_unreferenced_blobs() {
     let (test, source) = (TestStore::new(), tempfile::tempdir().expect("directory"));
-    small_parts().write_oci_directory(source.path());
+    small_image().write_oci_directory(source.path());
     fs::write(source.path().join("blobs/sha256/other"), b"not ours").expect("write");
     let imported = test.store.import_directory(source.path(), &ImportOptions::default()).expect("import");
-    assert_eq!(imported[0].image.manifest, Digest::of(&small_parts().blobs()[0]));
+    assert_eq!(imported[0].image.manifest, Digest::of(&small_image().blobs()[0]));
     assert_eq!(fs::read_dir(test.dir.path().join("blobs/sha256")).expect("list").count(), 4);
 }
 
 #[test]
-fn equal_layers_of_an_old_docker_archive_are_links() {
+fn imports_symlinked_layers_of_old_docker_archive() {
     let layer = Tar::new().file("a", b"1").finish();
     let test = TestStore::new();
-    let image = test.import(&Parts::plain("app:1", vec![layer.clone(), layer]).old_docker_archive());
+    let image = test.import(&TestImage::plain("app:1", vec![layer.clone(), layer]).old_docker_archive());
     assert_eq!(image.layers.len(), 2);
     assert_eq!(image.layers[0], image.layers[1]);
 }
 
 #[test]
-fn a_root_file_system_becomes_an_image() {
+fn imports_root_file_system() {
     let test = TestStore::new();
     let config = ImageConfig {
         command: vec!["/bin/sh".into()],
@@ -86,11 +86,11 @@ fn a_root_file_system_becomes_an_image() {
 }
 
 #[test]
-fn of_several_platforms_the_wanted_one_is_taken() {
-    let mut foreign = small_parts();
+fn selects_requested_platform() {
+    let mut foreign = small_image();
     foreign.config["architecture"] = json!("riscv64");
-    let own = small_parts();
-    let platform = |parts: &Parts, architecture: &serde_json::Value| {
+    let own = small_image();
+    let platform = |parts: &TestImage, architecture: &serde_json::Value| {
         let mut manifest = descriptor("manifest.v1+json", &parts.blobs()[0]);
         manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
         manifest
@@ -119,24 +119,24 @@ fn of_several_platforms_the_wanted_one_is_taken() {
 }
 
 #[test]
-fn the_callers_name_wins_and_must_be_unambiguous() {
+fn requested_name_overrides_archive_name() {
     let test = TestStore::new();
     let named = |text: &str| ImportOptions { reference: Some(reference(text)), ..ImportOptions::default() };
-    let archive = small_parts().oci_archive();
+    let archive = small_image().oci_archive();
     let imported = test.store.import(&archive[..], &named("other:2")).expect("import");
     assert_eq!(imported[0].reference, reference("other:2"));
 
     let pinned = format!("app@{}", Digest::of(b"another"));
     let result = test.store.import(&archive[..], &named(&pinned));
-    assert!(matches!(result, Err(ImportError::Pinned { .. })), "{result:?}");
+    assert!(matches!(result, Err(ImportError::PinMismatch { .. })), "{result:?}");
 
-    let nameless = Parts::plain("latest", small_parts().layers).oci_archive();
+    let nameless = TestImage::plain("latest", small_image().layers).oci_archive();
     let result = test.store.import(&nameless[..], &ImportOptions::default());
     assert!(matches!(result, Err(ImportError::Nameless)), "a bare tag is not an image name: {result:?}");
 }
 
 #[test]
-fn what_is_no_image_is_refused() {
+fn rejects_non_image_input() {
     let test = TestStore::new();
     for bytes in [vec![], vec![0; 1024], Tar::new().file("a", b"b").finish()] {
         let result = test.store.import(&bytes[..], &ImportOptions::default());

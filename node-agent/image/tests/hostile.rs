@@ -9,7 +9,7 @@ use std::io;
 use container_image::{
     Digest, EntryError, Image, ImportError, ImportOptions, LayerError, UnpackError, UnpackLimits,
 };
-use fixture::{Parts, Tar, TestStore, gzip, header, small_parts, zstd};
+use fixture::{Tar, TestImage, TestStore, gzip, header, small_image, zstd};
 use tar::EntryType;
 
 fn unpack_error(test: &TestStore, image: &Image, limits: &UnpackLimits) -> LayerError {
@@ -23,7 +23,7 @@ fn unpack_error(test: &TestStore, image: &Image, limits: &UnpackLimits) -> Layer
 #[track_caller]
 fn refused(layer: Tar) -> EntryError {
     let test = TestStore::new();
-    let image = test.import(&Parts::plain("bad:1", vec![layer.finish()]).oci_archive());
+    let image = test.import(&TestImage::plain("bad:1", vec![layer.finish()]).oci_archive());
     let error = unpack_error(&test, &image, &UnpackLimits::default());
     assert_eq!(fs::read_dir(test.dir.path().join("layers")).expect("list").count(), 0);
     assert!(test.is_tidy());
@@ -34,7 +34,7 @@ fn refused(layer: Tar) -> EntryError {
 }
 
 #[test]
-fn dot_dot_is_refused() {
+fn rejects_parent_directory_components() {
     assert!(matches!(refused(Tar::new().file("../escaped", b"x")), EntryError::Outside));
     assert!(matches!(refused(Tar::new().file("a/../../escaped", b"x")), EntryError::Outside));
     assert!(matches!(
@@ -45,16 +45,16 @@ fn dot_dot_is_refused() {
 }
 
 #[test]
-fn an_absolute_path_is_within_the_layer() {
+fn absolute_paths_stay_within_layer() {
     let test = TestStore::new();
     let layer = Tar::new().file("/etc/dray-test-absolute", b"inside").finish();
-    let root = test.unpack(&test.import(&Parts::plain("a:1", vec![layer]).oci_archive()));
+    let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer]).oci_archive()));
     assert_eq!(fs::read(root.join("etc/dray-test-absolute")).expect("file"), b"inside");
     assert!(!fs::exists("/etc/dray-test-absolute").expect("stat"));
 }
 
 #[test]
-fn symbolic_links_lead_within_the_layer_only() {
+fn symlinks_cannot_escape_layer() {
     let outside = tempfile::tempdir().expect("directory");
     fs::write(outside.path().join("secret"), b"secret").expect("write");
     let target = outside.path().to_str().expect("path");
@@ -65,8 +65,12 @@ fn symbolic_links_lead_within_the_layer_only() {
         .symlink("climbing", &format!("../../../../../../../..{target}"))
         .file("absolute/written", b"1")
         .file("climbing/also", b"2");
-    let root = test.unpack(&test.import(&Parts::plain("a:1", vec![layer.finish()]).oci_archive()));
-    assert_eq!(fs::read_dir(outside.path()).expect("list").count(), 1, "nothing may be written outside the layer");
+    let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive()));
+    assert_eq!(
+        fs::read_dir(outside.path()).expect("list").count(),
+        1,
+        "nothing may be written outside the layer"
+    );
     assert_eq!(fs::read(root.join(&target[1..]).join("written")).expect("file"), b"1");
     assert_eq!(fs::read(root.join(&target[1..]).join("also")).expect("file"), b"2");
 
@@ -76,7 +80,7 @@ fn symbolic_links_lead_within_the_layer_only() {
 }
 
 #[test]
-fn links_lead_no_deeper_than_a_path_can() {
+fn symlinks_cannot_nest_beyond_path_max() {
     let part = vec!["a"; 900].join("/");
     let mut layer =
         Tar::new().pax(&[("path", &part)]).dir("x/").pax(&[("linkpath", &part)]).symlink("0", "x");
@@ -90,24 +94,24 @@ fn links_lead_no_deeper_than_a_path_can() {
 }
 
 #[test]
-fn a_file_replaces_a_link_instead_of_following_it() {
+fn file_replaces_symlink_without_following_it() {
     let outside = tempfile::NamedTempFile::new().expect("file");
     let target = outside.path().to_str().expect("path");
     let test = TestStore::new();
     let layer = Tar::new().symlink("config", target).file("config", b"new").finish();
-    let root = test.unpack(&test.import(&Parts::plain("a:1", vec![layer]).oci_archive()));
+    let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer]).oci_archive()));
     assert_eq!(fs::read(root.join("config")).expect("file"), b"new");
     assert_eq!(fs::read(outside.path()).expect("file"), b"");
 }
 
 #[test]
-fn attributes_that_steer_overlayfs_are_left_out() {
+fn drops_overlayfs_xattrs() {
     let test = TestStore::new();
     let layer = Tar::new()
         .pax(&[("SCHILY.xattr.trusted.overlay.redirect", "/etc"), ("SCHILY.xattr.user.note", "kept")])
         .dir("d/")
         .finish();
-    let root = test.unpack(&test.import(&Parts::plain("a:1", vec![layer]).oci_archive()));
+    let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer]).oci_archive()));
     let mut value = [0_u8; 16];
     let note = rustix::fs::getxattr(root.join("d"), "user.note", &mut value[..]).expect("attribute");
     assert_eq!(&value[..note], b"kept");
@@ -115,10 +119,10 @@ fn attributes_that_steer_overlayfs_are_left_out() {
 }
 
 #[test]
-fn unknown_kinds_and_impossible_ids_are_refused() {
+fn rejects_unknown_entry_types_and_invalid_fields() {
     assert!(matches!(
         refused(Tar::new().entry("a", EntryType::new(b'V'), 0o644, b"")),
-        EntryError::Kind(b'V')
+        EntryError::UnsupportedType(b'V')
     ));
     let mut nobody = header(EntryType::Regular, 0o644);
     nobody.set_uid(u64::from(u32::MAX));
@@ -127,12 +131,12 @@ fn unknown_kinds_and_impossible_ids_are_refused() {
 }
 
 #[test]
-fn bombs_stop_at_the_limit() {
+fn layer_bomb_stops_at_limit() {
     let bomb = Tar::new().file("zeros", &vec![0; 64 << 20]).finish();
     let limits = UnpackLimits { max_bytes: 1 << 20, ..UnpackLimits::default() };
     for compress in [gzip, zstd] {
         let test = TestStore::new();
-        let parts = Parts::stored("bomb:1", vec![bomb.clone()], |layer| compress(&layer));
+        let parts = TestImage::stored("bomb:1", vec![bomb.clone()], |layer| compress(&layer));
         assert!(parts.layers[0].len() < 1 << 20);
         let image = test.import(&parts.oci_archive());
         let error = unpack_error(&test, &image, &limits);
@@ -142,7 +146,7 @@ fn bombs_stop_at_the_limit() {
 }
 
 #[test]
-fn an_archive_that_is_a_bomb_stops_at_the_limit() {
+fn archive_bomb_stops_at_limit() {
     let test = TestStore::new();
     let archive = gzip(&Tar::new().file("zeros", &vec![0; 64 << 20]).finish());
     let options = ImportOptions { max_bytes: 1 << 20, ..ImportOptions::default() };
@@ -153,10 +157,10 @@ fn an_archive_that_is_a_bomb_stops_at_the_limit() {
 }
 
 #[test]
-fn too_many_entries_stop_at_the_limit() {
+fn enforces_entry_limit() {
     let test = TestStore::new();
     let layer = (0..11).fold(Tar::new(), |tar, n| tar.file(&format!("f{n}"), b"")).finish();
-    let image = test.import(&Parts::plain("many:1", vec![layer]).oci_archive());
+    let image = test.import(&TestImage::plain("many:1", vec![layer]).oci_archive());
     let limits = UnpackLimits { max_entries: 10, ..UnpackLimits::default() };
     assert!(matches!(unpack_error(&test, &image, &limits), LayerError::Archive(_)));
     let enough = UnpackLimits { max_entries: 11, ..UnpackLimits::default() };
@@ -164,9 +168,9 @@ fn too_many_entries_stop_at_the_limit() {
 }
 
 #[test]
-fn a_wrong_digest_is_refused_and_nothing_stays() {
+fn digest_mismatch_leaves_nothing() {
     let test = TestStore::new();
-    let mut files = small_parts().oci_files();
+    let mut files = small_image().oci_files();
     let layer = files.iter_mut().rfind(|(path, _)| path.starts_with("blobs")).expect("blob");
     layer.1[600] ^= 1;
     let expected = layer.0.clone();
@@ -177,17 +181,17 @@ fn a_wrong_digest_is_refused_and_nothing_stays() {
 }
 
 #[test]
-fn a_wrong_diff_id_is_refused_at_unpacking() {
+fn unpack_rejects_wrong_diff_id() {
     let test = TestStore::new();
-    let mut parts = small_parts();
+    let mut parts = small_image();
     parts.config["rootfs"]["diff_ids"][0] = parts.config["rootfs"]["diff_ids"][1].clone();
     let image = test.import(&parts.oci_archive());
     assert!(matches!(unpack_error(&test, &image, &UnpackLimits::default()), LayerError::DiffId { .. }));
 }
 
 #[test]
-fn documents_that_disagree_are_refused() {
-    let mut parts = small_parts();
+fn rejects_layer_count_mismatch() {
+    let mut parts = small_image();
     parts.config["rootfs"]["diff_ids"] = serde_json::json!([]);
     let test = TestStore::new();
     let result = test.store.import(&parts.oci_archive()[..], &ImportOptions::default());
@@ -196,10 +200,10 @@ fn documents_that_disagree_are_refused() {
 }
 
 #[test]
-fn an_archive_cut_anywhere_leaves_nothing() {
-    let compressed = Parts::stored("app:1", small_parts().layers, |layer| gzip(&layer));
+fn truncated_archive_leaves_nothing() {
+    let compressed = TestImage::stored("app:1", small_image().layers, |layer| gzip(&layer));
     for archive in
-        [small_parts().oci_archive(), small_parts().old_docker_archive(), gzip(&compressed.oci_archive())]
+        [small_image().oci_archive(), small_image().old_docker_archive(), gzip(&compressed.oci_archive())]
     {
         // The two zero blocks that end a tar carry no data.
         let whole = if archive.starts_with(&[0x1f]) { archive.len() } else { archive.len() - 1024 };
@@ -213,13 +217,13 @@ fn an_archive_cut_anywhere_leaves_nothing() {
 }
 
 #[test]
-fn a_layer_cut_anywhere_leaves_nothing() {
+fn truncated_layer_leaves_nothing() {
     let layer = Tar::new().dir("a/").file("a/b", &[1; 3000]).symlink("c", "a/b").finish();
     let diff_id = Digest::of(&layer);
     for compress in [|bytes: &[u8]| bytes.to_vec(), gzip, zstd] {
         let stored = compress(&layer);
         for length in (1..stored.len()).step_by(61) {
-            let mut parts = Parts::plain("cut:1", vec![stored[..length].to_vec()]);
+            let mut parts = TestImage::plain("cut:1", vec![stored[..length].to_vec()]);
             parts.config["rootfs"]["diff_ids"] = serde_json::json!([diff_id]);
             let test = TestStore::new();
             let image = test.import(&parts.oci_archive());
@@ -231,7 +235,7 @@ fn a_layer_cut_anywhere_leaves_nothing() {
 }
 
 #[test]
-fn a_document_cannot_name_files_outside_of_the_directory() {
+fn manifest_paths_cannot_escape_directory() {
     let (test, source) = (TestStore::new(), tempfile::tempdir().expect("directory"));
     let contents = r#"[{"Config":"../../../../../../etc/hostname","RepoTags":["a:1"],"Layers":[]}]"#;
     fs::write(source.path().join("manifest.json"), contents).expect("write");
@@ -240,25 +244,26 @@ fn a_document_cannot_name_files_outside_of_the_directory() {
 }
 
 #[test]
-fn an_image_gets_no_layer_of_another_by_naming_it() {
+fn forged_diff_id_cannot_access_other_layer() {
     let (test, private) = (TestStore::new(), Tar::new().file("key", b"private").finish());
-    let unpacked = test.unpack(&test.import(&Parts::plain("owner:1", vec![private.clone()]).oci_archive()));
-    let mut thief = Parts::plain("thief:1", vec![Tar::new().finish()]);
+    let unpacked =
+        test.unpack(&test.import(&TestImage::plain("owner:1", vec![private.clone()]).oci_archive()));
+    let mut thief = TestImage::plain("thief:1", vec![Tar::new().finish()]);
     thief.config["rootfs"]["diff_ids"] = serde_json::json!([Digest::of(&private)]);
     let refused = test.store.unpack(&test.import(&thief.oci_archive()), &UnpackLimits::default());
     assert!(
         matches!(refused, Err(UnpackError::Layer { cause: LayerError::DiffId { .. }, .. })),
         "{refused:?}"
     );
-    let honest = Parts::stored("honest:1", vec![private], |layer| gzip(&layer));
+    let honest = TestImage::stored("honest:1", vec![private], |layer| gzip(&layer));
     assert_eq!(test.unpack(&test.import(&honest.oci_archive())), unpacked);
 }
 
 #[test]
-fn the_limit_is_for_all_layers_together() {
+fn size_limit_applies_to_all_layers_combined() {
     let test = TestStore::new();
     let layers = ["a", "b"].map(|name| Tar::new().file(name, &vec![0; 600 << 10]).finish());
-    let image = test.import(&Parts::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
+    let image = test.import(&TestImage::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
     let limits = UnpackLimits { max_bytes: 1 << 20, ..UnpackLimits::default() };
     for attempt in ["first attempt", "second attempt, with layers already unpacked"] {
         assert!(matches!(test.store.unpack(&image, &limits), Err(UnpackError::TooLarge { .. })), "{attempt}");
@@ -266,10 +271,10 @@ fn the_limit_is_for_all_layers_together() {
 }
 
 #[test]
-fn nothing_is_written_to_the_reserve() {
-    let (test, archive) = (TestStore::new(), small_parts().oci_archive());
+fn writes_respect_disk_reserve() {
+    let (test, archive) = (TestStore::new(), small_image().oci_archive());
     let (image, full) = (test.import(&archive), test.store.clone().with_reserve(u64::MAX));
-    let arrived = full.arrival().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
+    let arrived = full.start_ingest().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
     for result in [
         format!("{:?}", full.import(&archive[..], &ImportOptions::default())),
         format!("{:?}", full.unpack(&image, &UnpackLimits::default())),

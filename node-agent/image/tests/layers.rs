@@ -8,13 +8,13 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use fixture::{Parts, Tar, TestStore, header};
+use fixture::{Tar, TestImage, TestStore, header};
 use rustix::fs::{getxattr, makedev};
 use tar::EntryType;
 
 fn unpack(layer: Tar) -> (TestStore, PathBuf) {
     let test = TestStore::new();
-    let image = test.import(&Parts::plain("a:1", vec![layer.finish()]).oci_archive());
+    let image = test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive());
     let root = test.unpack(&image);
     (test, root)
 }
@@ -30,7 +30,7 @@ fn is_opaque(path: &Path) -> bool {
 }
 
 #[test]
-fn metadata_is_kept() {
+fn preserves_metadata() {
     let mut owned = header(EntryType::Regular, 0o4751);
     owned.set_uid(999);
     owned.set_gid(70_000);
@@ -72,7 +72,7 @@ fn long_names_and_implied_directories() {
 }
 
 #[test]
-fn the_last_of_several_entries_counts() {
+fn last_duplicate_entry_wins() {
     let layer = Tar::new()
         .dir("a/")
         .file("a/inner", b"1")
@@ -90,7 +90,7 @@ fn the_last_of_several_entries_counts() {
 }
 
 #[test]
-fn whiteouts_take_overlayfs_form() {
+fn converts_whiteouts_to_overlayfs_form() {
     let layer = Tar::new()
         .dir("d/")
         .file("d/.wh.gone", b"")
@@ -119,7 +119,7 @@ fn whiteouts_take_overlayfs_form() {
 
 /// Mounts the unpacked layers with the kernel's overlayfs and checks the merged view.
 #[test]
-fn overlayfs_agrees() {
+fn overlayfs_mount_honors_whiteouts() {
     let base = Tar::new()
         .file("kept", b"base")
         .file("removed", b"base")
@@ -135,7 +135,7 @@ fn overlayfs_agrees() {
         .dir("swapped/")
         .finish();
     let test = TestStore::new();
-    let image = test.import(&Parts::plain("a:1", vec![base, upper]).oci_archive());
+    let image = test.import(&TestImage::plain("a:1", vec![base, upper]).oci_archive());
     let layers = test.store.unpack(&image, &container_image::UnpackLimits::default()).expect("unpack");
     // Use a private mount namespace, so that the mount disappears when the process exits.
     let script = r#"mount -t overlay none -o "lowerdir=$1:$2" /mnt && cd /mnt && find . -type f | sort"#;
@@ -149,7 +149,7 @@ fn overlayfs_agrees() {
 }
 
 #[test]
-fn ten_thousand_entries() {
+fn unpacks_ten_thousand_entries() {
     let mut tar = Tar::new();
     for n in 0..10_000 {
         let dir = n / 100;

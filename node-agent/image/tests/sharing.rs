@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Barrier;
 
-use container_image::{GarbageError, ImageStore, ImportOptions, UnpackLimits};
-use fixture::{Parts, Tar, TestStore, gzip, small_parts};
+use container_image::{GcError, ImageStore, ImportOptions, UnpackLimits};
+use fixture::{Tar, TestImage, TestStore, gzip, small_image};
 
 #[test]
-fn the_same_image_from_eight_sides() {
+fn concurrent_imports_of_same_image() {
     let test = TestStore::new();
     let layer = (0..200).fold(Tar::new(), |tar, n| tar.file(&format!("file{n}"), &[7; 3000])).finish();
-    let archive = Parts::stored("app:1", vec![layer], |layer| gzip(&layer)).oci_archive();
+    let archive = TestImage::stored("app:1", vec![layer], |layer| gzip(&layer)).oci_archive();
     let start = Barrier::new(8);
     std::thread::scope(|scope| {
         for _ in 0..8 {
@@ -33,12 +33,12 @@ fn the_same_image_from_eight_sides() {
 }
 
 #[test]
-fn garbage_is_what_no_name_needs() {
+fn gc_removes_only_unreferenced_content() {
     let test = TestStore::new();
-    let keep = test.import(&small_parts().oci_archive());
-    let shared = small_parts().layers.remove(0);
+    let keep = test.import(&small_image().oci_archive());
+    let shared = small_image().layers.remove(0);
     let own = Tar::new().file("own", b"own").finish();
-    let go = test.import(&Parts::plain("other:1", vec![shared, own]).oci_archive());
+    let go = test.import(&TestImage::plain("other:1", vec![shared, own]).oci_archive());
     test.store.unpack(&keep, &UnpackLimits::default()).expect("unpack");
     test.store.unpack(&go, &UnpackLimits::default()).expect("unpack");
     assert_eq!(test.store.collect_garbage().expect("collect").blobs.len(), 0);
@@ -54,37 +54,37 @@ fn garbage_is_what_no_name_needs() {
 }
 
 #[test]
-fn garbage_collection_keeps_away_from_work_in_progress() {
+fn gc_is_busy_during_import() {
     let test = TestStore::new();
-    let archive = small_parts().oci_archive();
+    let archive = small_image().oci_archive();
     // This reader attempts a garbage collection on every read.
-    let collecting = Collecting { archive: &archive, store: &test.store, refused: 0 };
+    let collecting = GcOnRead { archive: &archive, store: &test.store, refused: 0 };
     let mut reader = collecting;
     test.store.import(&mut reader, &ImportOptions::default()).expect("import");
     assert!(reader.refused > 0);
     test.store.collect_garbage().expect("idle again");
 }
 
-struct Collecting<'a> {
+struct GcOnRead<'a> {
     archive: &'a [u8],
     store: &'a ImageStore,
     refused: usize,
 }
 
-impl std::io::Read for Collecting<'_> {
+impl std::io::Read for GcOnRead<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let result = self.store.collect_garbage();
-        assert!(matches!(result, Err(GarbageError::Busy)));
+        assert!(matches!(result, Err(GcError::Busy)));
         self.refused += 1;
         self.archive.read(buffer)
     }
 }
 
 #[test]
-fn an_image_whose_documents_are_unreadable_stops_the_collection() {
+fn unreadable_image_aborts_gc() {
     let test = TestStore::new();
-    let image = test.import(&small_parts().oci_archive());
+    let image = test.import(&small_image().oci_archive());
     fs::write(test.dir.path().join("blobs/sha256").join(image.config_blob.digest.hex()), "{").expect("write");
     let result = test.store.collect_garbage();
-    assert!(matches!(result, Err(GarbageError::Image { .. })), "{result:?}");
+    assert!(matches!(result, Err(GcError::Image { .. })), "{result:?}");
 }

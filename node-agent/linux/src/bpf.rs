@@ -30,7 +30,7 @@ pub const SEQ_WRITE: i32 = 127;
 
 /// The scope of a BPF iterator: one thread, or all threads of a process.
 #[derive(Clone, Copy)]
-pub enum Threads {
+pub enum IteratorScope {
     One(i32),
     AllOf(i32),
 }
@@ -41,7 +41,7 @@ pub enum Kind {
     /// A hash map that allocates memory per entry.
     Hash,
     /// A hash map that evicts the least recently used entry when it is full.
-    Recent,
+    LruHash,
 }
 
 /// A BPF map shared between the agent and its BPF programs. Keys and values are arrays of `u32`.
@@ -57,29 +57,29 @@ impl Map {
         // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH.
         let (kind, flags) = match kind {
             Kind::Hash => (1, 1),
-            Kind::Recent => (9, 0),
+            Kind::LruHash => (9, 0),
         };
         let attributes = [kind | (key_bytes as u64) << 32, value_bytes as u64 | u64::from(most) << 32, flags];
-        let fd = call(MAP_CREATE, &attributes)?;
+        let fd = bpf_syscall_fd(MAP_CREATE, &attributes)?;
         Ok(Map { fd, key_bytes, value_bytes })
     }
 
     pub fn set(&self, key: &[u32], value: &[u32]) -> io::Result<()> {
         assert!(size_of_val(key) == self.key_bytes && size_of_val(value) == self.value_bytes);
-        ask(MAP_UPDATE, &[self.number(), pointer(key), pointer(value), 0]).map(drop)
+        bpf_syscall(MAP_UPDATE, &[self.raw_fd(), pointer(key), pointer(value), 0]).map(drop)
     }
 
     /// Removes a key. Succeeds if it doesn't exist.
     pub fn remove(&self, key: &[u32]) -> io::Result<()> {
         assert!(size_of_val(key) == self.key_bytes);
-        match ask(MAP_DELETE, &[self.number(), pointer(key)]) {
+        match bpf_syscall(MAP_DELETE, &[self.raw_fd(), pointer(key)]) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
     /// The map's file descriptor, by which BPF programs and bpf(2) refer to it.
-    pub fn number(&self) -> u64 {
+    pub fn raw_fd(&self) -> u64 {
         u64::from(self.fd.as_raw_fd().cast_unsigned())
     }
 }
@@ -107,7 +107,7 @@ pub mod code {
 }
 
 /// Encodes one `struct bpf_insn` for a little-endian machine.
-pub fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
+pub fn insn(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }
@@ -118,9 +118,9 @@ pub fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
 }
 
 /// Attaches a BPF program that intercepts getsockopt(2) on a cgroup's sockets for the lifetime of the cgroup.
-pub fn answer_getsockopt(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
-    const BESIDE_OTHERS: u64 = 2;
-    attach(cgroup, instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), BESIDE_OTHERS)
+pub fn attach_getsockopt_hook(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
+    const ALLOW_MULTI: u64 = 2;
+    attach(cgroup, instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), ALLOW_MULTI)
 }
 
 /// Attaches a program that may rewrite the address of one kind of socket call. It replaces an earlier program.
@@ -144,7 +144,7 @@ fn attach(
     flags: u64,
 ) -> io::Result<()> {
     let program = load_for(instructions, (kind, hook), 0)?;
-    ask(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32]).map(drop)
+    bpf_syscall(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32]).map(drop)
 }
 
 /// Creates a socket storage map that holds three `u32`s per socket for the lifetime of the socket.
@@ -156,15 +156,18 @@ pub fn socket_storage() -> io::Result<OwnedFd> {
     let words =
         [&[0x1_eb9f_u32, 24, 0, 40, 40, 5][..], &[1, 1 << 24, 4, 32], &[0, 3 << 24, 0, 1, 1, 3]].concat();
     let described: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
-    let types = call(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
+    let types = bpf_syscall_fd(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
     // union bpf_attr: map type and key size, value size, flags, ..., BTF fd and key type ID, value type ID.
-    call(MAP_CREATE, &[SOCKET_STORAGE | 4 << 32, 12, NO_PREALLOCATION, 0, 0, 0, number(&types) | 1 << 32, 2])
+    bpf_syscall_fd(
+        MAP_CREATE,
+        &[SOCKET_STORAGE | 4 << 32, 12, NO_PREALLOCATION, 0, 0, 0, number(&types) | 1 << 32, 2],
+    )
 }
 
 /// Stores the value for a socket in a map created by [`socket_storage`].
 pub fn store(map: BorrowedFd<'_>, socket: BorrowedFd<'_>, value: &[u32; 3]) -> io::Result<()> {
     let key = [socket.as_raw_fd()];
-    ask(MAP_UPDATE, &[number(&map), pointer(&key), pointer(value), 0]).map(drop)
+    bpf_syscall(MAP_UPDATE, &[number(&map), pointer(&key), pointer(value), 0]).map(drop)
 }
 
 fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io::Result<OwnedFd> {
@@ -176,19 +179,21 @@ fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io
     attributes[2] = pointer(LICENSE.to_bytes_with_nul());
     attributes[8] = attachment << 32;
     attributes[13] = u64::from(id) << 32;
-    call(PROGRAM_LOAD, &attributes)
+    bpf_syscall_fd(PROGRAM_LOAD, &attributes)
 }
 
 /// Runs an iterator program over `threads` and returns a file from which its output can be read.
-pub fn iterate(program: BorrowedFd<'_>, threads: Threads) -> io::Result<File> {
+pub fn iterate(program: BorrowedFd<'_>, threads: IteratorScope) -> io::Result<File> {
     // union bpf_iter_link_info: TID, PID.
     let info = match threads {
-        Threads::One(tid) => [tid, 0, 0, 0],
-        Threads::AllOf(pid) => [0, pid, 0, 0],
+        IteratorScope::One(tid) => [tid, 0, 0, 0],
+        IteratorScope::AllOf(pid) => [0, pid, 0, 0],
     };
-    let link =
-        call(LINK_CREATE, &[number(&program), ATTACH_ITERATOR, pointer(&info), size_of_val(&info) as u64])?;
-    call(ITERATOR_CREATE, &[number(&link)]).map(File::from)
+    let link = bpf_syscall_fd(
+        LINK_CREATE,
+        &[number(&program), ATTACH_ITERATOR, pointer(&info), size_of_val(&info) as u64],
+    )?;
+    bpf_syscall_fd(ITERATOR_CREATE, &[number(&link)]).map(File::from)
 }
 
 fn number(fd: &impl AsRawFd) -> u64 {
@@ -200,13 +205,13 @@ fn pointer<T>(to: &[T]) -> u64 {
 }
 
 /// Runs a bpf(2) command that returns a new file descriptor.
-fn call(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedFd> {
-    let fd = ask(command, attributes)?;
+fn bpf_syscall_fd(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedFd> {
+    let fd = bpf_syscall(command, attributes)?;
     // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-fn ask(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
+fn bpf_syscall(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
     // SAFETY: the size passed is that of `attributes`. The memory it points to is only read, and outlives the
     // call.
     let answer =

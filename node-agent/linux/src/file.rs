@@ -24,7 +24,7 @@ pub fn replace_file_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 
 fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let new = path.with_extension("new");
-    let written = fill(&new, content, finish).and_then(|()| fs::rename(&new, path));
+    let written = write_new(&new, content, finish).and_then(|()| fs::rename(&new, path));
     if written.is_err() {
         // Don't leave a partial file behind.
         let _ = fs::remove_file(&new);
@@ -32,7 +32,7 @@ fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> 
     written
 }
 
-fn fill(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
+fn write_new(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
     // A killed writer may have left this file behind, and another process may have it open.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -49,7 +49,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn a_file_is_replaced_and_only_its_owner_can_read_it() {
+    fn replaces_file_with_owner_only_mode() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("state.json");
         fs::write(dir.path().join("state.new"), "left by a killed process").expect("write");

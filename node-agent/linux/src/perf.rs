@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
 const TYPE_SOFTWARE: u32 = 1;
-const COUNT_NOTHING: u64 = 9;
+const COUNT_SW_DUMMY: u64 = 9;
 const DISABLED: u64 = 1;
 const FIRST_VERSION_BYTES: u32 = 64;
 const CLOSE_ON_EXEC: libc::c_ulong = 8;
@@ -29,11 +29,11 @@ struct Attributes {
 const _: () = assert!(size_of::<Attributes>() == FIRST_VERSION_BYTES as usize);
 
 /// Opens a dummy perf event for the calling thread. The event counts nothing.
-pub fn open_nothing() -> io::Result<OwnedFd> {
+pub fn open_dummy_event() -> io::Result<OwnedFd> {
     let attributes = Attributes {
         kind: TYPE_SOFTWARE,
         size: FIRST_VERSION_BYTES,
-        config: COUNT_NOTHING,
+        config: COUNT_SW_DUMMY,
         flags: DISABLED,
         ..Attributes::default()
     };
@@ -60,7 +60,7 @@ pub fn open_nothing() -> io::Result<OwnedFd> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_kernel_takes_the_event() {
-        super::open_nothing().unwrap();
+    fn opens_dummy_event() {
+        super::open_dummy_event().unwrap();
     }
 }

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mac_follows_from_its_ip_and_back() {
+    fn mac_round_trips_with_ip() {
         let ip = Ipv4Addr::new(10, 88, 1, 200);
         assert_eq!(Mac::of(ip).to_string(), "02:d7:0a:58:01:c8");
         assert_eq!(Mac::of(ip).ip(), Some(ip));
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn host_end_names_are_short_stable_and_differ() {
+    fn host_end_names_are_short_stable_and_unique() {
         assert_eq!(host_end_name("redis-0@3"), "dv8bb31de5f6b45");
         assert_eq!(host_end_name(&"long".repeat(60)).len(), 15);
         assert_ne!(host_end_name("redis-0@3"), host_end_name("redis-0@4"));

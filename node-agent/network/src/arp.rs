@@ -16,7 +16,7 @@ use crate::sys::OFFLOAD_HEADER_BYTES;
 const FRAME_BYTES: usize = 42;
 
 /// EtherType, hardware type, protocol type and address lengths of an ARP message for IPv4 over Ethernet.
-const ARP_ABOUT_IPV4: [u8; 8] = [0x08, 0x06, 0, 1, 8, 0, 6, 4];
+const ARP_IPV4_HEADER: [u8; 8] = [0x08, 0x06, 0, 1, 8, 0, 6, 4];
 
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
@@ -32,31 +32,32 @@ pub struct AnnounceError {
 
 /// A parsed ARP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct ArpRequest {
     /// The IP address to resolve.
     pub(crate) address: Ipv4Addr,
     /// MAC and IP address of the requester.
-    asker: (Mac, Ipv4Addr),
+    sender: (Mac, Ipv4Addr),
 }
 
-impl Request {
+impl ArpRequest {
     /// Parses a frame read from a packet socket. Returns `None` unless it is an ARP request.
-    pub(crate) fn of(kept: &[u8]) -> Option<Request> {
-        let frame: &[u8; FRAME_BYTES] = kept.get(OFFLOAD_HEADER_BYTES..)?.first_chunk()?;
+    pub(crate) fn parse(packet: &[u8]) -> Option<ArpRequest> {
+        let frame: &[u8; FRAME_BYTES] = packet.get(OFFLOAD_HEADER_BYTES..)?.first_chunk()?;
         let (head, addresses) = (&frame[12..22], &frame[22..]);
         let ip = |at: usize| Some(Ipv4Addr::from(*addresses[at..].first_chunk::<4>()?));
-        let is_request = head[..8] == ARP_ABOUT_IPV4 && head[8..] == REQUEST;
-        is_request.then_some(Request { address: ip(16)?, asker: (Mac(*addresses.first_chunk()?), ip(6)?) })
+        let is_request = head[..8] == ARP_IPV4_HEADER && head[8..] == REQUEST;
+        is_request
+            .then_some(ArpRequest { address: ip(16)?, sender: (Mac(*addresses.first_chunk()?), ip(6)?) })
     }
 
     /// Builds a broadcast ARP request for `address`, sent from the IP address `node`.
-    pub(crate) fn by(node: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
+    pub(crate) fn build(node: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
         message(REQUEST, node, Mac([0xff; 6]), (Mac([0; 6]), address))
     }
 
     /// Builds the ARP reply, ready to send on a packet socket.
     pub(crate) fn reply(&self) -> Vec<u8> {
-        message(REPLY, self.address, self.asker.0, self.asker)
+        message(REPLY, self.address, self.sender.0, self.sender)
     }
 }
 
@@ -75,19 +76,19 @@ fn announcement(address: Ipv4Addr) -> Vec<u8> {
 
 /// Builds an ARP frame from `sender` to `receiver`. The last argument fills the target hardware and protocol
 /// address fields.
-fn message(operation: [u8; 2], sender: Ipv4Addr, receiver: Mac, about: (Mac, Ipv4Addr)) -> Vec<u8> {
+fn message(operation: [u8; 2], sender: Ipv4Addr, receiver: Mac, target: (Mac, Ipv4Addr)) -> Vec<u8> {
     let (mac, ip) = (Mac::of(sender).0, sender.octets());
     let no_offloads = [0; OFFLOAD_HEADER_BYTES];
     let parts: [&[u8]; 9] = [
         &no_offloads,
         &receiver.0,
         &mac,
-        &ARP_ABOUT_IPV4,
+        &ARP_IPV4_HEADER,
         &operation,
         &mac,
         &ip,
-        &about.0.0,
-        &about.1.octets(),
+        &target.0.0,
+        &target.1.octets(),
     ];
     parts.concat()
 }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_names_its_sender_twice() {
+    fn announcement_targets_its_sender() {
         assert_eq!(
             hex(&announcement(Ipv4Addr::new(10, 88, 1, 2))),
             "ffffffffffff02d70a58010208060001080006040001\
@@ -110,17 +111,17 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_answered_to_who_asked() {
+    fn reply_is_addressed_to_requester() {
         let (asker, address) = (Ipv4Addr::new(10, 88, 1, 2), Ipv4Addr::new(10, 88, 1, 3));
-        let asked = Request::by(asker, address);
-        let request = Request::of(&asked).unwrap();
-        assert_eq!(request, Request { address, asker: (Mac::of(asker), asker) });
+        let asked = ArpRequest::build(asker, address);
+        let request = ArpRequest::parse(&asked).unwrap();
+        assert_eq!(request, ArpRequest { address, sender: (Mac::of(asker), asker) });
         assert_eq!(
             hex(&request.reply()),
             "02d70a58010202d70a58010308060001080006040002\
              02d70a5801030a58010302d70a5801020a580102"
         );
-        assert_eq!(Request::of(&request.reply()), None);
-        assert_eq!(Request::of(&asked[..asked.len() - 1]), None);
+        assert_eq!(ArpRequest::parse(&request.reply()), None);
+        assert_eq!(ArpRequest::parse(&asked[..asked.len() - 1]), None);
     }
 }

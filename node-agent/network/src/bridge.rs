@@ -2,7 +2,7 @@
 //! ports.
 //!
 //! A port of a bridge that is down neither receives nor sends, and the node's own network stack never sees
-//! its frames. An instance is blocked by attaching it to such a bridge (see [`crate::shield`]).
+//! its frames. An instance is blocked by attaching it to such a bridge (see [`crate::ingress_block`]).
 //!
 //! MAC learning is disabled on all ports of `dray0`; see the crate documentation.
 
@@ -16,7 +16,7 @@ use crate::netlink::{Link, LinkError, Netlink, by_index};
 pub const BRIDGE: &str = "dray0";
 
 /// The bridge that is always down, so that its ports pass no traffic.
-pub const VOID: &str = "dray-void";
+pub const VOID_BRIDGE: &str = "dray-void";
 
 /// The desired state of a bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,31 +123,31 @@ pub(crate) async fn attach(netlink: &Netlink, port: &Link, bridge: u32) -> Resul
 /// The purpose of a port of `dray0`, which determines the flooded frames it receives in addition to those
 /// forwarded to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum PortRole {
     /// An instance's port. Receives broadcast, multicast and unknown unicast frames.
     Instance,
     /// The packet buffer's port, for frames addressed to frozen instances. Receives no flooded frames.
-    Hold,
+    Buffer,
     /// The VXLAN port to other nodes. Receives no flooded frames. The kernel answers ARP requests for
     /// addresses forwarded to it.
     Tunnel,
     /// The endpoint miss port. Receives ARP requests that the kernel can't answer and unknown unicast frames,
     /// but nothing from the tunnel.
-    Ask,
+    Miss,
 }
 
 /// Disables learning on a bridge port and sets its flooding options. Call this whenever the port joins a
 /// bridge, because leaving one resets the options.
-pub(crate) async fn set_port(netlink: &Netlink, port: &Link, role: Role) -> Result<(), LinkError> {
-    let searches = matches!(role, Role::Instance | Role::Ask);
+pub(crate) async fn set_port(netlink: &Netlink, port: &Link, role: PortRole) -> Result<(), LinkError> {
+    let floods = matches!(role, PortRole::Instance | PortRole::Miss);
     let message = LinkBridgePort::new(port.index)
         .learning(false)
-        .flood(searches)
-        .bcast_flood(searches)
-        .mcast_flood(role == Role::Instance)
+        .flood(floods)
+        .bcast_flood(floods)
+        .mcast_flood(role == PortRole::Instance)
         // Isolated ports can't forward to each other.
-        .isolated(matches!(role, Role::Tunnel | Role::Ask))
-        .neigh_suppress(matches!(role, Role::Tunnel | Role::Ask))
+        .isolated(matches!(role, PortRole::Tunnel | PortRole::Miss))
+        .neigh_suppress(matches!(role, PortRole::Tunnel | PortRole::Miss))
         .build();
     netlink.change("set bridge port options of", &port.name, message).await
 }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn plans() {
+    fn plans_bridge_changes() {
         let address = spec().addresses[0];
         let other: Ipv4Net = "10.88.0.3/16".parse().unwrap();
         let check = |have: Option<Link>, addresses: &[Ipv4Net], want: &[BridgeStep]| {
@@ -199,8 +199,8 @@ mod tests {
     }
 
     #[test]
-    fn the_void_is_brought_down_and_stripped_of_addresses() {
-        let void = BridgeSpec { name: VOID, mac: None, addresses: vec![], mtu: 1450, up: false };
+    fn void_bridge_is_down_without_addresses() {
+        let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: vec![], mtu: 1450, up: false };
         let stray: Ipv4Net = "10.1.1.1/24".parse().unwrap();
         assert_eq!(
             plan_bridge(&void, Some(&link()), &[stray]),

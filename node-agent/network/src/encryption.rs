@@ -8,7 +8,9 @@
 //! private key is generated on the node and stored only in the kernel. An existing link with the same name is
 //! reused: a userspace implementation may have created it on a kernel without WireGuard.
 
-use crate::node::{ENCRYPTING, NodeError, NodeNetwork, WIREGUARD_OVERHEAD_BYTES, set, underlay_mtu};
+use crate::node::{
+    NodeNetwork, NodeNetworkError, WIREGUARD_LINK, WIREGUARD_OVERHEAD_BYTES, set_sysctl, underlay_mtu,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
@@ -24,11 +26,11 @@ use crate::tool;
 /// The binary that configures WireGuard keys and peers.
 const WG: &str = "wg";
 /// Placeholder address of the WireGuard link. It is the same on every node and carries no traffic.
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
+const WIREGUARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
 /// WireGuard's default UDP port.
 pub const WIREGUARD_PORT: u16 = 51820;
 /// The routing table for traffic that must be encrypted.
-const TABLE: u32 = 51820;
+const WIREGUARD_TABLE: u32 = 51820;
 
 /// An error while setting up WireGuard encryption.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +46,7 @@ pub enum EncryptionError {
     Link(#[from] LinkError),
     /// No link has the underlay address, or its MTU is too small.
     #[error(transparent)]
-    Underlay(#[from] NodeError),
+    Underlay(#[from] NodeNetworkError),
     /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
@@ -54,50 +56,56 @@ pub enum EncryptionError {
 /// node's public key. Idempotent: an existing link and key are kept.
 pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, EncryptionError> {
     let netlink = Netlink::open()?;
-    if netlink.find(ENCRYPTING).await?.is_none() {
-        netlink.create(ENCRYPTING, LinkWireguard::new(ENCRYPTING).build()).await?;
+    if netlink.find(WIREGUARD_LINK).await?.is_none() {
+        netlink.create(WIREGUARD_LINK, LinkWireguard::new(WIREGUARD_LINK).build()).await?;
     }
-    if wg(&["show", ENCRYPTING, "private-key"], "")?.trim() == "(none)" {
+    if wg(&["show", WIREGUARD_LINK, "private-key"], "")?.trim() == "(none)" {
         let key = wg(&["genkey"], "")?;
         let port = WIREGUARD_PORT.to_string();
-        wg(&["set", ENCRYPTING, "listen-port", &port, "private-key", "/dev/stdin"], &key)?;
+        wg(&["set", WIREGUARD_LINK, "listen-port", &port, "private-key", "/dev/stdin"], &key)?;
     }
     let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
-    let link = netlink.get(ENCRYPTING).await?;
+    let link = netlink.get(WIREGUARD_LINK).await?;
     // Routing is asymmetric here, so use loose reverse path filtering. The kernel applies it only to links
     // that have an address.
-    set(&format!("net/ipv4/conf/{ENCRYPTING}/rp_filter"), "2");
-    netlink.add_address(&link, ADDRESS.into()).await?;
+    set_sysctl(&format!("net/ipv4/conf/{WIREGUARD_LINK}/rp_filter"), "2");
+    netlink.add_address(&link, WIREGUARD_ADDRESS.into()).await?;
     let link = link.index;
-    netlink.change("set the MTU of", ENCRYPTING, by_index(link).mtu(mtu).up().build()).await?;
+    netlink.change("set the MTU of", WIREGUARD_LINK, by_index(link).mtu(mtu).up().build()).await?;
     // Match only locally generated packets: the tunnel's datagrams, not those forwarded for tasks.
-    let what = vec![
+    let selector = vec![
         RuleAttribute::Iifname("lo".to_owned()),
         RuleAttribute::IpProtocol(IpProtocol::Udp),
         RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
     ];
-    netlink.lead(what, TABLE, RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link)).await?;
-    Ok(wg(&["show", ENCRYPTING, "public-key"], "")?.trim().to_owned())
+    netlink
+        .add_policy_route(
+            selector,
+            WIREGUARD_TABLE,
+            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link),
+        )
+        .await?;
+    Ok(wg(&["show", WIREGUARD_LINK, "public-key"], "")?.trim().to_owned())
 }
 
 impl NodeNetwork {
     /// Replaces the WireGuard peers with `nodes`, a map from underlay address to public key. Blocks for a few
     /// milliseconds.
-    pub fn encrypt_for(&self, nodes: &BTreeMap<Ipv4Addr, String>) -> Result<(), EncryptionError> {
+    pub fn set_wireguard_peers(&self, nodes: &BTreeMap<Ipv4Addr, String>) -> Result<(), EncryptionError> {
         self.namespace().run(|| {
-            let known = wg(&["show", ENCRYPTING, "allowed-ips"], "")?;
-            let changes = changes(&known, nodes);
+            let known = wg(&["show", WIREGUARD_LINK, "allowed-ips"], "")?;
+            let changes = peer_changes(&known, nodes);
             if changes.is_empty() {
                 return Ok(());
             }
-            let arguments = ["set", ENCRYPTING].into_iter().chain(changes.iter().map(String::as_str));
+            let arguments = ["set", WIREGUARD_LINK].into_iter().chain(changes.iter().map(String::as_str));
             wg(&arguments.collect::<Vec<_>>(), "").map(drop)
         })?
     }
 }
 
 /// Returns the `wg set` arguments that turn the current peers, as listed by `wg show`, into `nodes`.
-fn changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
+fn peer_changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
     let known = known.lines().filter_map(|line| line.split_once('\t'));
     let known: BTreeSet<(String, String)> = known.map(|(key, ip)| (key.to_owned(), ip.to_owned())).collect();
     let wanted: BTreeSet<(String, String)> =
@@ -112,11 +120,11 @@ fn changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
 
 /// Runs `wg` and returns its stdout.
 fn wg(arguments: &[&str], input: &str) -> Result<String, EncryptionError> {
-    let ended = tool::run(WG, arguments, input).map_err(EncryptionError::Run)?;
-    if ended.status.success() {
-        Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+    let output = tool::run(WG, arguments, input).map_err(EncryptionError::Run)?;
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        Err(EncryptionError::Refused(String::from_utf8_lossy(&ended.stderr).trim().to_owned()))
+        Err(EncryptionError::Refused(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
     }
 }
 
@@ -125,12 +133,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_replaced_by_their_differences() {
+    fn only_changed_peers_are_updated() {
         let node = |last| Ipv4Addr::new(10, 77, 0, last);
         let nodes = [(node(2), "b".to_owned()), (node(3), "new".to_owned())].into();
         let known = "b\t10.77.0.2/32\nold\t10.77.0.3/32\n";
         let wanted = "peer old remove peer new endpoint 10.77.0.3:51820 allowed-ips 10.77.0.3/32".split(' ');
-        assert_eq!(changes(known, &nodes), wanted.collect::<Vec<_>>());
-        assert_eq!(changes("b\t10.77.0.2/32\nnew\t10.77.0.3/32\n", &nodes), Vec::<String>::new());
+        assert_eq!(peer_changes(known, &nodes), wanted.collect::<Vec<_>>());
+        assert_eq!(peer_changes("b\t10.77.0.2/32\nnew\t10.77.0.3/32\n", &nodes), Vec::<String>::new());
     }
 }

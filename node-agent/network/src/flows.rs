@@ -43,9 +43,9 @@ use crate::node::NodeNetwork;
 
 /// Top byte of the conntrack mark of a connection whose gateway is another node. The other bytes are the low
 /// bytes of the gateway's address.
-pub(crate) const MARK: u32 = 0xd7 << 24;
-/// Selects the bits of a conntrack mark that hold [`MARK`].
-pub(crate) const MARK_MASK: u32 = 0xff << 24;
+pub(crate) const GATEWAY_MARK: u32 = 0xd7 << 24;
+/// Selects the bits of a conntrack mark that hold [`GATEWAY_MARK`].
+pub(crate) const GATEWAY_MARK_MASK: u32 = 0xff << 24;
 
 /// Idle timeouts of the conntrack entries that Dray adds, in seconds. They match those of entries that the
 /// kernel creates itself.
@@ -60,11 +60,11 @@ const TIME_WAIT: u8 = 7;
 /// (`IP_CT_TCP_FLAG_BE_LIBERAL`).
 const LIBERAL: u8 = 0x08;
 /// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
-const FLAGS_OF_ASKER: u16 = 4;
-const FLAGS_OF_ASKED: u16 = 5;
+const TCP_FLAGS_ORIGINAL: u16 = 4;
+const TCP_FLAGS_REPLY: u16 = 5;
 
 /// Size of the buffer for netlink responses.
-const BUFFER_BYTES: usize = 64 << 10;
+const NETLINK_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection between a task and a host outside the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,14 +83,14 @@ pub struct Flow {
 pub enum FlowError {
     /// A conntrack netlink request failed.
     #[error("failed to {operation} the conntrack table")]
-    Table {
+    Conntrack {
         operation: &'static str,
         #[source]
         cause: io::Error,
     },
     /// The route to a connection's gateway node could not be added.
     #[error(transparent)]
-    Way(#[from] LinkError),
+    Route(#[from] LinkError),
     /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
@@ -102,7 +102,7 @@ impl NodeNetwork {
     /// client's retry reaches the task's new node.
     pub fn flows(&self, task: Ipv4Addr) -> Result<Vec<Flow>, FlowError> {
         let (range, own) = (self.spec().overlay, self.spec().overlay.addr());
-        self.table(|table| {
+        self.with_conntrack(|table| {
             let mut flows = Vec::new();
             for entry in table.list()? {
                 let flow = entry.flow(own, |address| range.contains(address));
@@ -111,8 +111,8 @@ impl NodeNetwork {
                 else {
                     continue;
                 };
-                if entry.is_opening() && entry.asked.from == flow.outside {
-                    table.forget(entry.asked, flow.transport)?;
+                if entry.is_opening() && entry.original.from == flow.outside {
+                    table.delete(entry.original, flow.transport)?;
                 } else {
                     flows.push(flow);
                 }
@@ -123,11 +123,11 @@ impl NodeNetwork {
 
     /// Counts, per task, the external connections for which this node performs NAT, including tasks that now
     /// run elsewhere.
-    pub fn passing(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
+    pub fn count_nat_flows(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
         let range = self.spec().overlay;
         let mut count = BTreeMap::new();
-        for entry in self.table(|table| table.list())? {
-            if let Some(task) = entry.passes(|address| range.contains(address)) {
+        for entry in self.with_conntrack(|table| table.list())? {
+            if let Some(task) = entry.nat_task(|address| range.contains(address)) {
                 *count.entry(task).or_default() += 1;
             }
         }
@@ -135,52 +135,55 @@ impl NodeNetwork {
     }
 
     /// Routes the external connections of a task that migrated here through their gateway nodes.
-    pub async fn lead_back(&self, flows: &[Flow]) -> Result<(), FlowError> {
+    pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
         let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != own).collect();
         let gateways: BTreeSet<Ipv4Addr> = elsewhere.iter().map(|flow| flow.gateway).collect();
         for gateway in gateways {
-            self.ensure_way(gateway).await?;
+            self.ensure_gateway_route(gateway).await?;
         }
         if elsewhere.is_empty() {
             Ok(())
         } else {
-            self.table(|table| elsewhere.iter().try_for_each(|flow| table.note(flow)))
+            self.with_conntrack(|table| elsewhere.iter().try_for_each(|flow| table.insert(flow)))
         }
     }
 
     /// Adds a policy route that sends packets carrying a gateway's mark to that gateway. Idempotent.
-    async fn ensure_way(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
+    async fn ensure_gateway_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.bridge());
         let mark = mark_of(gateway);
         // Match only packets from tasks: the VXLAN datagram that carries them to the gateway inherits the
         // mark.
         let what = vec![RuleAttribute::Iifname(BRIDGE.to_owned()), RuleAttribute::FwMark(mark)];
-        self.netlink().lead(what, mark, by).await
+        self.netlink().add_policy_route(what, mark, by).await
     }
 
-    fn table<T: Send>(&self, work: impl FnOnce(&mut Table) -> io::Result<T> + Send) -> Result<T, FlowError> {
-        let opened = self.namespace().run(|| Table::open().and_then(|mut table| work(&mut table)))?;
-        opened.map_err(|cause| FlowError::Table { operation: "access", cause })
+    fn with_conntrack<T: Send>(
+        &self,
+        work: impl FnOnce(&mut Conntrack) -> io::Result<T> + Send,
+    ) -> Result<T, FlowError> {
+        let opened = self.namespace().run(|| Conntrack::open().and_then(|mut table| work(&mut table)))?;
+        opened.map_err(|cause| FlowError::Conntrack { operation: "access", cause })
     }
 }
 
 /// Deletes the conntrack entries of UDP flows to published ports that don't lead to a ready task. Otherwise a
 /// client that keeps sending would keep its stale entry alive forever. Blocks while the kernel dumps the
 /// table.
-pub(crate) fn forget_datagrams(
+pub(crate) fn delete_stale_udp_entries(
     own: Ipv4Addr,
-    published: &BTreeMap<(Transport, u16), Published>,
+    published: &BTreeMap<(Transport, u16), PublishedPort>,
 ) -> io::Result<()> {
     if published.keys().all(|(transport, _)| *transport != Transport::Udp) {
         return Ok(());
     }
-    let mut table = Table::open()?;
+    let mut table = Conntrack::open()?;
     for entry in table.list()?.iter().filter(|entry| entry.transport == Some(Transport::Udp)) {
-        let led = published.get(&(Transport::Udp, entry.asked.to.port()));
-        let serves = |published: &Published| published.ready.contains(entry.answered.from.ip());
-        if *entry.asked.to.ip() == own && led.is_some_and(|published| !serves(published)) {
-            table.forget(entry.asked, Transport::Udp)?;
+        let led = published.get(&(Transport::Udp, entry.original.to.port()));
+        let serves = |published: &PublishedPort| published.ready.contains(entry.reply.from.ip());
+        if *entry.original.to.ip() == own && led.is_some_and(|published| !serves(published)) {
+            table.delete(entry.original, Transport::Udp)?;
         }
     }
     Ok(())
@@ -188,20 +191,20 @@ pub(crate) fn forget_datagrams(
 
 /// Returns the conntrack mark for connections whose gateway is this address.
 fn mark_of(gateway: Ipv4Addr) -> u32 {
-    MARK | u32::from(gateway) & !MARK_MASK
+    GATEWAY_MARK | u32::from(gateway) & !GATEWAY_MARK_MASK
 }
 
 /// A netlink connection to the kernel's conntrack table.
-struct Table {
+struct Conntrack {
     socket: Socket,
     buffer: Vec<u8>,
 }
 
 /// A conntrack entry: the original and reply tuples of one connection.
 #[derive(Debug, Default)]
-struct Entry {
-    asked: End,
-    answered: End,
+struct ConntrackEntry {
+    original: AddressPair,
+    reply: AddressPair,
     transport: Option<Transport>,
     mark: u32,
     is_translated: bool,
@@ -211,27 +214,27 @@ struct Entry {
 
 /// Source and destination of one direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct End {
+struct AddressPair {
     from: SocketAddrV4,
     to: SocketAddrV4,
 }
 
-impl Default for End {
-    fn default() -> End {
+impl Default for AddressPair {
+    fn default() -> AddressPair {
         let nobody = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
-        End { from: nobody, to: nobody }
+        AddressPair { from: nobody, to: nobody }
     }
 }
 
-impl Table {
-    fn open() -> io::Result<Table> {
+impl Conntrack {
+    fn open() -> io::Result<Conntrack> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Table { socket, buffer: vec![0; BUFFER_BYTES] })
+        Ok(Conntrack { socket, buffer: vec![0; NETLINK_BUFFER_BYTES] })
     }
 
-    fn list(&mut self) -> io::Result<Vec<Entry>> {
+    fn list(&mut self) -> io::Result<Vec<ConntrackEntry>> {
         self.send(ConntrackMessage::Get(Vec::new()), NLM_F_DUMP)?;
         let mut entries = Vec::new();
         loop {
@@ -239,7 +242,7 @@ impl Table {
                 match message.payload {
                     NetlinkPayload::Done(_) => return Ok(entries),
                     NetlinkPayload::Error(error) => return Err(error.to_io()),
-                    NetlinkPayload::InnerMessage(message) => entries.extend(Entry::read(message)),
+                    NetlinkPayload::InnerMessage(message) => entries.extend(ConntrackEntry::read(message)),
                     _ => {}
                 }
             }
@@ -248,10 +251,10 @@ impl Table {
 
     /// Adds an entry for a connection whose gateway is another node, replacing any entry with the same
     /// addresses and ports.
-    fn note(&mut self, flow: &Flow) -> io::Result<()> {
-        let ends = End { from: flow.task, to: flow.outside };
-        self.forget(ends, flow.transport)?;
-        let answered = End { from: ends.to, to: ends.from };
+    fn insert(&mut self, flow: &Flow) -> io::Result<()> {
+        let ends = AddressPair { from: flow.task, to: flow.outside };
+        self.delete(ends, flow.transport)?;
+        let answered = AddressPair { from: ends.to, to: ends.from };
         let mut attributes = vec![
             ConntrackAttribute::CtaTupleOrig(ends.tuple(flow.transport)),
             ConntrackAttribute::CtaTupleReply(answered.tuple(flow.transport)),
@@ -260,8 +263,11 @@ impl Table {
         match flow.transport {
             Transport::Tcp => {
                 let liberal = |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
-                let info =
-                    vec![ProtoInfoTCP::State(ESTABLISHED), liberal(FLAGS_OF_ASKER), liberal(FLAGS_OF_ASKED)];
+                let info = vec![
+                    ProtoInfoTCP::State(ESTABLISHED),
+                    liberal(TCP_FLAGS_ORIGINAL),
+                    liberal(TCP_FLAGS_REPLY),
+                ];
                 attributes.push(ConntrackAttribute::CtaProtoInfo(vec![ProtoInfo::TCP(info)]));
                 attributes.push(ConntrackAttribute::CtaTimeout(TCP_TIMEOUT_S));
             }
@@ -273,9 +279,9 @@ impl Table {
     }
 
     /// Deletes a conntrack entry. Succeeds if it doesn't exist.
-    fn forget(&mut self, asked: End, transport: Transport) -> io::Result<()> {
-        let asked = ConntrackAttribute::CtaTupleOrig(asked.tuple(transport));
-        match self.request(ConntrackMessage::Delete(vec![asked]), 0) {
+    fn delete(&mut self, original: AddressPair, transport: Transport) -> io::Result<()> {
+        let original = ConntrackAttribute::CtaTupleOrig(original.tuple(transport));
+        match self.request(ConntrackMessage::Delete(vec![original]), 0) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -327,8 +333,8 @@ fn state(info: &[ProtoInfo]) -> Option<u8> {
     states.find_map(|info| if let ProtoInfoTCP::State(state) = info { Some(*state) } else { None })
 }
 
-impl End {
-    fn read(tuples: &[Tuple]) -> (End, Option<Transport>) {
+impl AddressPair {
+    fn read(tuples: &[Tuple]) -> (AddressPair, Option<Transport>) {
         let (mut addresses, mut ports, mut transport) = ([Ipv4Addr::UNSPECIFIED; 2], [0; 2], None);
         for tuple in tuples {
             match tuple {
@@ -348,7 +354,7 @@ impl End {
             }
         }
         let [from, to] = [0, 1].map(|end: usize| SocketAddrV4::new(addresses[end], ports[end]));
-        (End { from, to }, transport)
+        (AddressPair { from, to }, transport)
     }
 
     fn tuple(self, transport: Transport) -> Vec<Tuple> {
@@ -370,19 +376,19 @@ impl End {
     }
 }
 
-impl Entry {
+impl ConntrackEntry {
     /// Parses a conntrack netlink message. Returns `None` unless it describes a TCP or UDP connection.
-    fn read(message: NetfilterMessage) -> Option<Entry> {
+    fn read(message: NetfilterMessage) -> Option<ConntrackEntry> {
         let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
             return None;
         };
-        let mut entry = Entry::default();
+        let mut entry = ConntrackEntry::default();
         for attribute in attributes {
             match attribute {
                 ConntrackAttribute::CtaTupleOrig(tuples) => {
-                    (entry.asked, entry.transport) = End::read(&tuples)
+                    (entry.original, entry.transport) = AddressPair::read(&tuples)
                 }
-                ConntrackAttribute::CtaTupleReply(tuples) => (entry.answered, _) = End::read(&tuples),
+                ConntrackAttribute::CtaTupleReply(tuples) => (entry.reply, _) = AddressPair::read(&tuples),
                 ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
                 ConntrackAttribute::CtaProtoInfo(info) => entry.state = state(&info),
                 ConntrackAttribute::CtaStatus(status) => {
@@ -395,7 +401,7 @@ impl Entry {
     }
 
     /// Whether both ends have closed the connection. Conntrack keeps such entries for a while.
-    fn is_over(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.state.is_some_and(|state| state >= TIME_WAIT)
     }
 
@@ -404,28 +410,28 @@ impl Entry {
     }
 
     /// Returns the task's address if this is an open external connection for which this node performs NAT.
-    fn passes(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
-        let task = if is_ours(self.asked.from.ip()) { self.asked.from } else { self.answered.from };
-        let outside = if is_ours(self.asked.from.ip()) { self.asked.to } else { self.asked.from };
-        let passes = !self.is_over() && self.is_translated && self.mark & MARK_MASK != MARK;
+    fn nat_task(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
+        let task = if is_ours(self.original.from.ip()) { self.original.from } else { self.reply.from };
+        let outside = if is_ours(self.original.from.ip()) { self.original.to } else { self.original.from };
+        let passes = !self.is_closed() && self.is_translated && self.mark & GATEWAY_MARK_MASK != GATEWAY_MARK;
         (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some(*task.ip())
     }
 
     /// Returns the connection as its task sees it, if it is open and a node performs NAT for it.
     fn flow(&self, own: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
-        let hangs_elsewhere = self.mark & MARK_MASK == MARK;
-        if self.is_over() || !hangs_elsewhere && !self.is_translated {
+        let has_remote_gateway = self.mark & GATEWAY_MARK_MASK == GATEWAY_MARK;
+        if self.is_closed() || !has_remote_gateway && !self.is_translated {
             return None;
         }
         // NAT may have rewritten either end, so use the tuple in which the task is the sender.
-        let (task, outside) = if is_task(self.asked.from.ip()) {
-            (self.asked.from, self.asked.to)
+        let (task, outside) = if is_task(self.original.from.ip()) {
+            (self.original.from, self.original.to)
         } else {
-            (self.answered.from, self.answered.to)
+            (self.reply.from, self.reply.to)
         };
-        let gateway = if hangs_elsewhere {
-            Ipv4Addr::from(u32::from(own) & MARK_MASK | self.mark & !MARK_MASK)
+        let gateway = if has_remote_gateway {
+            Ipv4Addr::from(u32::from(own) & GATEWAY_MARK_MASK | self.mark & !GATEWAY_MARK_MASK)
         } else {
             own
         };
@@ -445,9 +451,9 @@ pub enum Transport {
 
 /// The backends of a port that is published on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishedPort {
     /// The tasks from which one is chosen for each connection.
-    pub to: Service,
+    pub backends: Service,
     /// The port on which the tasks listen.
     pub port: u16,
     /// All ready tasks, including those that this node doesn't choose from.

@@ -1,8 +1,8 @@
 //! Forwarding (FDB) and neighbor entries for addresses on *other* nodes.
 //!
-//! Entries are added on demand ([`crate::asked`]). Three tables are involved: the neighbor table lets the
+//! Entries are added on demand ([`crate::miss`]). Three tables are involved: the neighbor table lets the
 //! bridge answer ARP requests, the bridge's FDB selects the tunnel port, and the tunnel's FDB selects the
-//! node. Entries of local tasks belong to [`crate::shield`]: while a MAC points at a local instance, this
+//! node. Entries of local tasks belong to [`crate::ingress_block`]: while a MAC points at a local instance, this
 //! module never redirects it, however stale the caller's state is.
 //!
 //! ```text
@@ -31,7 +31,7 @@ use crate::node::NodeNetwork;
 use crate::vxlan::TUNNEL;
 
 /// The all-zeros MAC, which marks flood destinations in a VXLAN FDB.
-const EVERYBODY: Mac = Mac([0; 6]);
+const FLOOD_MAC: Mac = Mac([0; 6]);
 
 /// State of an FDB entry that never expires and is forwarded rather than delivered to the bridge itself:
 /// `NUD_NOARP | NUD_REACHABLE`. The tunnel requires one flag, and the bridge reads the other.
@@ -43,18 +43,18 @@ const TICKS_PER_SECOND: u32 = 100;
 
 /// The kind of port to which the bridge forwards a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ForwardingPort {
     /// The VXLAN tunnel to other nodes.
     Tunnel,
     /// An instance on this node.
     Local,
     /// The packet buffer of a frozen instance.
-    Hold,
+    Buffer,
 }
 
 /// The tunnel's FDB entry for an address on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Remote {
+pub struct RemoteEndpoint {
     /// Underlay address of the node that hosts the endpoint.
     pub node: Ipv4Addr,
     /// Time since the entry was last used.
@@ -63,11 +63,11 @@ pub struct Remote {
 
 /// A snapshot of the kernel's forwarding databases (FDBs).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tables {
+pub struct ForwardingTables {
     /// The tunnel's FDB.
-    pub remote: BTreeMap<Ipv4Addr, Remote>,
+    pub remote: BTreeMap<Ipv4Addr, RemoteEndpoint>,
     /// The bridge's FDB.
-    pub ways: BTreeMap<Mac, Way>,
+    pub ports: BTreeMap<Mac, ForwardingPort>,
     /// Flood destinations of the tunnel. Only agents of version 0.1 created them.
     flood: BTreeSet<Ipv4Addr>,
 }
@@ -75,8 +75,8 @@ pub struct Tables {
 impl NodeNetwork {
     /// Forwards traffic for `address` to `node`, replacing any previous node. Idempotent, and restores
     /// missing entries.
-    pub async fn direct(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
-        let mut elsewhere = self.elsewhere.lock().await;
+    pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
+        let mut elsewhere = self.remote_endpoints.lock().await;
         // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
         let entry = self.entry(self.tunnel(), Mac::of(address)).flags(NeighbourFlags::Own);
         let pointed = entry.destination(node.into()).replace().execute().await;
@@ -87,12 +87,12 @@ impl NodeNetwork {
         neighbour.replace().execute().await.map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
         // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
         let way = self.entry(self.tunnel(), Mac::of(address)).flags(NeighbourFlags::Controller);
-        ignore(libc::EEXIST, way.execute().await, "add a bridge forwarding entry for")
+        ignore_errno(libc::EEXIST, way.execute().await, "add a bridge forwarding entry for")
     }
 
     /// Removes the forwarding and neighbor entries of a remote address. Idempotent.
-    pub async fn forget(&self, address: Ipv4Addr) -> Result<(), LinkError> {
-        let mut elsewhere = self.elsewhere.lock().await;
+    pub async fn remove_endpoint(&self, address: Ipv4Addr) -> Result<(), LinkError> {
+        let mut elsewhere = self.remote_endpoints.lock().await;
         let mac = Mac::of(address);
         self.delete(entry_message(self.tunnel(), mac, NeighbourFlags::Controller, None)).await?;
         self.delete(neighbour_message(self.bridge(), address)).await?;
@@ -102,76 +102,77 @@ impl NodeNetwork {
     }
 
     /// Returns all known remote addresses, each with the underlay address of its node.
-    pub async fn directed(&self) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
-        self.elsewhere.lock().await.clone()
+    pub async fn endpoints(&self) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
+        self.remote_endpoints.lock().await.clone()
     }
 
     /// Returns the underlay address of the node to which traffic for `address` is forwarded.
     pub async fn node_of(&self, address: Ipv4Addr) -> Option<Ipv4Addr> {
-        self.elsewhere.lock().await.get(&address).copied()
+        self.remote_endpoints.lock().await.get(&address).copied()
     }
 
     /// Stops sending a task's frames to the packet buffer, and forwards them to the task's node if that is
     /// known.
-    pub(crate) async fn let_pass(&self, address: Ipv4Addr) -> Result<(), LinkError> {
-        let elsewhere = self.elsewhere.lock().await;
+    pub(crate) async fn resume_forwarding(&self, address: Ipv4Addr) -> Result<(), LinkError> {
+        let elsewhere = self.remote_endpoints.lock().await;
         if elsewhere.contains_key(&address) {
             return self.steer(Mac::of(address), self.tunnel(), TUNNEL).await;
         }
         // Without an entry, the next frame to the address triggers an endpoint lookup.
-        self.delete(entry_message(self.hold_port(), Mac::of(address), NeighbourFlags::Controller, None)).await
+        self.delete(entry_message(self.buffer_port(), Mac::of(address), NeighbourFlags::Controller, None))
+            .await
     }
 
     /// Adopts the remote endpoints that a previous agent left in the kernel, and deletes its packet buffer
     /// entries and flood destinations.
     pub(crate) async fn adopt_forwarding(&self) -> Result<(), LinkError> {
-        let Tables { remote, ways, flood } = self.tables().await?;
-        let mut elsewhere = self.elsewhere.lock().await;
+        let ForwardingTables { remote, ports, flood } = self.forwarding_tables().await?;
+        let mut elsewhere = self.remote_endpoints.lock().await;
         elsewhere.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
-        for (mac, _) in ways.into_iter().filter(|(_, way)| *way == Way::Hold) {
-            self.delete(entry_message(self.hold_port(), mac, NeighbourFlags::Controller, None)).await?;
+        for (mac, _) in ports.into_iter().filter(|(_, way)| *way == ForwardingPort::Buffer) {
+            self.delete(entry_message(self.buffer_port(), mac, NeighbourFlags::Controller, None)).await?;
         }
         for node in flood {
-            self.delete(entry_message(self.tunnel(), EVERYBODY, NeighbourFlags::Own, Some(node))).await?;
+            self.delete(entry_message(self.tunnel(), FLOOD_MAC, NeighbourFlags::Own, Some(node))).await?;
         }
         Ok(())
     }
 
     /// Reads the FDBs of the bridge and the tunnel.
-    pub async fn tables(&self) -> Result<Tables, LinkError> {
+    pub async fn forwarding_tables(&self) -> Result<ForwardingTables, LinkError> {
         let request = self.netlink().handle().neighbours().get();
         let mut entries = request.set_address_family(AddressFamily::Bridge).execute();
-        let mut tables = Tables::default();
+        let mut tables = ForwardingTables::default();
         while let Some(entry) =
             entries.try_next().await.map_err(LinkError::of("list the forwarding entries of", TUNNEL))?
         {
-            self.note_entry(&mut tables, &entry);
+            self.collect_entry(&mut tables, &entry);
         }
         Ok(tables)
     }
 
-    fn note_entry(&self, tables: &mut Tables, entry: &NeighbourMessage) {
+    fn collect_entry(&self, tables: &mut ForwardingTables, entry: &NeighbourMessage) {
         let Some(mac) = link_address(entry) else { return };
         let port = entry.header.ifindex;
         match (node_address(entry), mac.ip()) {
-            (Some(node), _) if port == self.tunnel() && mac == EVERYBODY => {
+            (Some(node), _) if port == self.tunnel() && mac == FLOOD_MAC => {
                 tables.flood.insert(node);
             }
             (Some(node), Some(address)) if port == self.tunnel() => {
-                tables.remote.insert(address, Remote { node, idle: idle(entry) });
+                tables.remote.insert(address, RemoteEndpoint { node, idle: idle(entry) });
             }
             (None, _) if is_static_entry_of(entry, self.bridge()) => {
-                tables.ways.insert(mac, self.way_of(port));
+                tables.ports.insert(mac, self.classify_port(port));
             }
             (Some(_) | None, _) => {}
         }
     }
 
-    fn way_of(&self, port: u32) -> Way {
+    fn classify_port(&self, port: u32) -> ForwardingPort {
         match port {
-            port if port == self.tunnel() => Way::Tunnel,
-            port if port == self.hold_port() => Way::Hold,
-            _ => Way::Local,
+            port if port == self.tunnel() => ForwardingPort::Tunnel,
+            port if port == self.buffer_port() => ForwardingPort::Buffer,
+            _ => ForwardingPort::Local,
         }
     }
 
@@ -188,12 +189,12 @@ impl NodeNetwork {
     /// Deletes an FDB or neighbor entry. Succeeds if it doesn't exist.
     async fn delete(&self, entry: NeighbourMessage) -> Result<(), LinkError> {
         let deleted = self.netlink().handle().neighbours().del(entry).execute().await;
-        ignore(libc::ENOENT, deleted, "delete a forwarding entry of")
+        ignore_errno(libc::ENOENT, deleted, "delete a forwarding entry of")
     }
 }
 
 /// Treats the errno `expected` as success.
-fn ignore(expected: i32, result: Result<(), Error>, operation: &'static str) -> Result<(), LinkError> {
+fn ignore_errno(expected: i32, result: Result<(), Error>, operation: &'static str) -> Result<(), LinkError> {
     match result {
         Err(cause) if errno(&cause) != Some(expected) => Err(LinkError::of(operation, TUNNEL)(cause)),
         Ok(()) | Err(_) => Ok(()),

@@ -12,9 +12,9 @@
 //! ```
 //!
 //! MAC learning is disabled. Forwarding entries are programmed from the cluster state, so that no stale entry
-//! can outlive a migration: [`forwarding`] owns the entries of remote tasks, [`shield`] those of local ones,
-//! and [`hold`] those of frozen ones. Remote entries are added on demand: a frame to an unknown address goes
-//! to [`asked`] and waits until the endpoint has been looked up. Nothing is flooded to other nodes.
+//! can outlive a migration: [`forwarding`] owns the entries of remote tasks, [`ingress_block`] those of local ones,
+//! and [`packet_buffer`] those of frozen ones. Remote entries are added on demand: a frame to an unknown address goes
+//! to [`miss`] and waits until the endpoint has been looked up. Nothing is flooded to other nodes.
 //!
 //! This crate knows nothing about workloads, schedulers or migrations; callers pass in names, addresses and
 //! peers. Each module plans in a pure function and applies the plan in a short loop. Every action is
@@ -22,19 +22,19 @@
 
 pub mod address;
 pub mod arp;
-pub mod asked;
 pub mod bridge;
+pub mod container;
 pub mod encryption;
+pub mod firewall;
 pub mod flows;
 pub mod forwarding;
-pub mod guard;
-pub mod hold;
-pub mod inside;
+pub mod ingress_block;
+pub mod miss;
 pub mod netlink;
 pub mod netns;
 pub mod node;
+pub mod packet_buffer;
 pub mod service;
-pub mod shield;
 mod sys;
 mod tool;
 pub mod veth;
@@ -43,18 +43,18 @@ pub mod wire;
 
 pub use address::Mac;
 pub use arp::AnnounceError;
-pub use asked::{AskError, Asked, Question};
+pub use container::AbortConnectionsError;
 pub use encryption::{EncryptionError, ensure_encryption};
+pub use firewall::{FirewallError, FirewallRules, check_firewall_support};
 pub use flows::{Flow, FlowError};
-pub use flows::{Published, Transport};
-pub use guard::{GuardError, Rules, check_guard};
-pub use hold::{HoldError, Incoming, Outgoing, Released};
-pub use inside::SeverError;
-pub use netlink::{LinkError, Netlink, add_own_address};
+pub use flows::{PublishedPort, Transport};
+pub use ingress_block::IngressBlock;
+pub use miss::{EndpointMiss, MissError, MissListener};
+pub use netlink::{LinkError, Netlink, add_loopback_address};
 pub use netns::{NetNs, NetNsError};
-pub use node::{MTU_MIN, NodeError, NodeNetwork, NodeSpec, overlay_mtu};
-pub use service::{Service, ServiceError, Services};
-pub use shield::Shield;
-pub use sys::ping::let_ping;
+pub use node::{MTU_MIN, NodeNetwork, NodeNetworkError, NodeSpec, overlay_mtu};
+pub use packet_buffer::{IncomingBuffer, OutgoingBuffer, PacketBufferError, ReleaseStats};
+pub use service::{Service, ServiceError, ServiceTable};
+pub use sys::ping::allow_ping;
 pub use veth::{HostEnd, VethError, VethSpec};
-pub use wire::Wire;
+pub use wire::VirtualSwitch;

@@ -38,9 +38,7 @@ pub enum LinkError {
         cause: Error,
     },
     #[error("link {link} not found")]
-    Missing {
-        link: String,
-    },
+    Missing { link: String },
     #[error("failed to open a netlink connection")]
     Connect(#[source] io::Error),
     #[error("failed to access a network namespace")]
@@ -71,12 +69,12 @@ pub struct Link {
     /// Free-form interface alias (`IFLA_IFALIAS`).
     pub alias: Option<String>,
     /// VXLAN settings, if this is a VXLAN link.
-    pub tunnel: Option<Tunnel>,
+    pub tunnel: Option<VxlanSettings>,
 }
 
 /// The settings of a VXLAN link that cannot be changed after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tunnel {
+pub struct VxlanSettings {
     /// VXLAN network identifier.
     pub vni: u32,
     /// UDP port of the VXLAN traffic.
@@ -182,13 +180,13 @@ impl Netlink {
     /// Adds an address to a link. Succeeds if the link already has it.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         let request = self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
-        there(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
+        ignore_exists(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
     }
 
     /// Adds a default route via `gateway`. Succeeds if a default route already exists.
     pub async fn add_default_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
-        let added = there(self.handle.route().add(route).execute().await);
+        let added = ignore_exists(self.handle.route().add(route).execute().await);
         added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }
 
@@ -206,17 +204,17 @@ impl Netlink {
     }
 
     /// Adds a route to `table`, and a routing rule that sends matching packets to that table. Idempotent.
-    pub(crate) async fn lead(
+    pub(crate) async fn add_policy_route(
         &self,
-        what: Vec<RuleAttribute>,
+        selector: Vec<RuleAttribute>,
         table: u32,
-        by: RouteMessageBuilder<Ipv4Addr>,
+        route: RouteMessageBuilder<Ipv4Addr>,
     ) -> Result<(), LinkError> {
-        let added = self.handle.route().add(by.table_id(table).build()).replace().execute().await;
+        let added = self.handle.route().add(route.table_id(table).build()).replace().execute().await;
         added.map_err(LinkError::of("add a route to table", &table.to_string()))?;
         let mut rule = self.handle.rule().add().v4().table_id(table).action(RuleAction::ToTable);
-        rule.message_mut().attributes.extend(what);
-        there(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
+        rule.message_mut().attributes.extend(selector);
+        ignore_exists(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
     }
 
     /// Removes an address from a link. Succeeds if the link doesn't have it.
@@ -237,14 +235,14 @@ impl Netlink {
 }
 
 /// Adds an address to the loopback link of a network namespace.
-pub async fn add_own_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
+pub async fn add_loopback_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
     let inside = Netlink::open_in(namespace)?;
     let link = inside.get("lo").await?;
     inside.add_address(&link, Ipv4Net::from(address)).await
 }
 
 /// Treats `EEXIST` as success.
-fn there(added: Result<(), Error>) -> Result<(), Error> {
+fn ignore_exists(added: Result<(), Error>) -> Result<(), Error> {
     match added {
         Err(cause) if errno(&cause) != Some(libc::EEXIST) => Err(cause),
         Ok(()) | Err(_) => Ok(()),
@@ -289,9 +287,9 @@ fn decode_link(message: LinkMessage) -> Link {
     link
 }
 
-fn decode_tunnel(info: LinkInfo) -> Option<Tunnel> {
+fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
     let LinkInfo::Data(InfoData::Vxlan(settings)) = info else { return None };
-    let mut tunnel = Tunnel { vni: 0, port: 0, local: None, learning: false };
+    let mut tunnel = VxlanSettings { vni: 0, port: 0, local: None, learning: false };
     for setting in settings {
         match setting {
             InfoVxlan::Id(vni) => tunnel.vni = vni,

@@ -29,7 +29,7 @@ pub enum NetNsError {
     },
     /// The namespace could not be created (requires `CAP_SYS_ADMIN`).
     #[error("failed to create a network namespace")]
-    Make(#[source] io::Error),
+    Create(#[source] io::Error),
     #[error("failed to enter a network namespace")]
     Join(#[source] io::Error),
     #[error("failed to spawn a thread to enter a network namespace")]
@@ -51,7 +51,7 @@ impl NetNs {
     /// Creates an empty network namespace.
     pub fn create() -> Result<Self, NetNsError> {
         on_thread(|| {
-            unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetNsError::Make(e.into()))?;
+            unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetNsError::Create(e.into()))?;
             Self::current()
         })
     }

@@ -1,7 +1,7 @@
 //! Sets up a node's network when the agent starts. The other modules operate on the resulting
 //! [`NodeNetwork`].
 
-use crate::bridge::{self, BRIDGE, BridgeSpec, Role, VOID};
+use crate::bridge::{self, BRIDGE, BridgeSpec, PortRole, VOID_BRIDGE};
 use crate::vxlan::{self, TUNNEL, TunnelSpec};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -21,7 +21,7 @@ use crate::sys::PacketSocket;
 
 /// Number of 8-byte buckets in each new network namespace's TCP connection hash table. It doesn't limit the
 /// number of connections.
-const CONNECTIONS: &str = "16384";
+const TCP_EHASH_ENTRIES: &str = "16384";
 
 /// Minimum container MTU in bytes: the packet size that every IPv4 host must accept (RFC 791).
 pub const MTU_MIN: u32 = 576;
@@ -65,7 +65,7 @@ pub struct NodeNetwork {
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, Arc<AtomicBool>>>,
     /// In-memory copy of the tunnel's FDB: the node of each remote address. Locked while the kernel's tables
     /// are updated.
-    pub(crate) elsewhere: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
+    pub(crate) remote_endpoints: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
 }
 
 /// Indexes of a node's own links.
@@ -74,28 +74,25 @@ struct NodeLinks {
     bridge: u32,
     void: u32,
     tunnel: u32,
-    hold: u32,
-    hold_tail: u32,
-    ask_tail: u32,
+    buffer_port: u32,
+    buffer_peer: u32,
+    miss_peer: u32,
 }
 
 /// An error while setting up a node's network.
 #[derive(Debug, thiserror::Error)]
-pub enum NodeError {
+pub enum NodeNetworkError {
     #[error("underlay address {0} is not assigned to any link on this machine")]
     NoUnderlay(Ipv4Addr),
     /// The underlay MTU is too small to carry encapsulated container packets.
     #[error("MTU {mtu} of {link} is too small for VXLAN")]
-    SmallUnderlay {
-        link: String,
-        mtu: u32,
-    },
+    SmallUnderlay { link: String, mtu: u32 },
     /// An existing route on this machine overlaps with an address range of the cluster.
     #[error(
         "route {route} on {link} conflicts with the cluster range {range}: remove that network, or create the cluster with \
         a different `cluster_cidr`"
     )]
-    Taken {
+    RangeConflict {
         range: Ipv4Net,
         /// Destination of the conflicting route.
         route: Ipv4Net,
@@ -113,26 +110,30 @@ pub enum NodeError {
 impl NodeNetwork {
     /// Sets up the node's bridges, tunnel and capture ports in the calling thread's network namespace. Links
     /// that are already correct are left untouched, so containers don't notice an agent restart.
-    pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeError> {
+    pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let namespace = NetNs::current().map_err(LinkError::from)?;
         Self::ensure_in(namespace, spec).await
     }
 
     /// Like [`Self::ensure`], but in the given network namespace.
-    pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeError> {
+    pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let netlink = Netlink::open_in(&namespace)?;
         if netlink.find(BRIDGE).await?.is_none() {
             check_ranges(&netlink, [spec.overlay.trunc(), spec.services]).await?;
         }
-        let largest_mtu = largest_packet(&netlink, spec.underlay, spec.is_encrypted).await?;
+        let largest_mtu = max_overlay_mtu(&netlink, spec.underlay, spec.is_encrypted).await?;
         let links = ensure_links(&netlink, &spec, largest_mtu).await?;
-        let has_others = netlink.bridges().await?.iter().any(|name| ![BRIDGE, VOID].contains(&name.as_str()));
-        namespace.run(|| settle(has_others)).map_err(LinkError::from)?;
-        let sender =
-            namespace.run(PacketSocket::sender).map_err(LinkError::from)?.map_err(NodeError::Sender)?;
-        let (relays, elsewhere) = (Mutex::default(), Mutex::default());
+        let has_others =
+            netlink.bridges().await?.iter().any(|name| ![BRIDGE, VOID_BRIDGE].contains(&name.as_str()));
+        namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
+        let sender = namespace
+            .run(PacketSocket::sender)
+            .map_err(LinkError::from)?
+            .map_err(NodeNetworkError::Sender)?;
+        let (relays, remote_endpoints) = (Mutex::default(), Mutex::default());
         let mtu = AtomicU32::new(largest_mtu);
-        let network = Self { netlink, namespace, spec, largest_mtu, mtu, links, sender, relays, elsewhere };
+        let network =
+            Self { netlink, namespace, spec, largest_mtu, mtu, links, sender, relays, remote_endpoints };
         network.adopt_forwarding().await?;
         Ok(network)
     }
@@ -182,37 +183,37 @@ impl NodeNetwork {
     }
 
     /// Index of the bridge port that receives frames addressed to frozen instances.
-    pub(crate) fn hold_port(&self) -> u32 {
-        self.links.hold
+    pub(crate) fn buffer_port(&self) -> u32 {
+        self.links.buffer_port
     }
 
     /// Index of the link on which frames for frozen instances are captured.
-    pub(crate) fn hold_tail(&self) -> u32 {
-        self.links.hold_tail
+    pub(crate) fn buffer_peer(&self) -> u32 {
+        self.links.buffer_peer
     }
 
     /// Index of the link on which frames without a forwarding entry are captured.
-    pub(crate) fn ask_tail(&self) -> u32 {
-        self.links.ask_tail
+    pub(crate) fn miss_peer(&self) -> u32 {
+        self.links.miss_peer
     }
 }
 
 /// Sets the sysctls of the node's namespace. None is essential, so those that the kernel lacks are skipped.
-fn settle(has_others: bool) {
-    separate_connections();
+fn apply_node_sysctls(has_other_bridges: bool) {
+    enable_per_netns_tcp_hash();
     // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements from them.
-    set(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
+    set_sysctl(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
     // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges may rely on
     // it.
-    if !has_others {
+    if !has_other_bridges {
         for rules in ["iptables", "ip6tables", "arptables"] {
-            set(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
+            set_sysctl(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
         }
     }
 }
 
 /// Writes a sysctl in the calling thread's network namespace, ignoring errors.
-pub(crate) fn set(name: &str, value: &str) {
+pub(crate) fn set_sysctl(name: &str, value: &str) {
     let _ = fs::write(format!("/proc/sys/{name}"), value);
 }
 
@@ -220,45 +221,49 @@ pub(crate) fn set(name: &str, value: &str) {
 /// (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The global table grows with the
 /// machine's memory, and listing one namespace's connections scans all of it. With 24 GiB that takes 2 to 3
 /// ms, and it happens four times during a freeze.
-fn separate_connections() {
+fn enable_per_netns_tcp_hash() {
     let setting = "/proc/sys/net/ipv4/tcp_child_ehash_entries";
     if fs::read_to_string(setting).is_ok_and(|entries| entries.trim() == "0") {
         // A failure only makes migrations slower.
-        let _ = fs::write(setting, CONNECTIONS);
+        let _ = fs::write(setting, TCP_EHASH_ENTRIES);
     }
 }
 
 fn is_ours(name: &str) -> bool {
-    let fixed = [BRIDGE, VOID, TUNNEL, ENCRYPTING, HOLD, HOLD_TAIL, ASK, ASK_TAIL];
+    let fixed = [BRIDGE, VOID_BRIDGE, TUNNEL, WIREGUARD_LINK, BUFFER_PORT, BUFFER_PEER, MISS_PORT, MISS_PEER];
     fixed.contains(&name) || name.starts_with(HOST_END_PREFIX) && name.len() == 15
 }
 
 /// Fails if an existing route lies within one of the cluster's ranges. Wider routes are fine, because the
 /// cluster's more specific routes take precedence.
-async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeError> {
+async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeNetworkError> {
     for (route, link) in netlink.routes().await? {
         if let Some(range) = ranges.into_iter().find(|range| range.contains(&route)) {
             let links = netlink.list().await?;
             let link = links.into_iter().find(|found| found.index == link).map(|found| found.name);
-            return Err(NodeError::Taken { range, route, link: link.unwrap_or_default() });
+            return Err(NodeNetworkError::RangeConflict { range, route, link: link.unwrap_or_default() });
         }
     }
     Ok(())
 }
 
 /// Returns the largest overlay MTU that a node with this underlay address supports, in bytes.
-pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
-    largest_packet(&Netlink::open()?, underlay, is_encrypted).await
+pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeNetworkError> {
+    max_overlay_mtu(&Netlink::open()?, underlay, is_encrypted).await
 }
 
 /// Returns the underlay MTU minus the encapsulation overhead.
-async fn largest_packet(netlink: &Netlink, underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
+async fn max_overlay_mtu(
+    netlink: &Netlink,
+    underlay: Ipv4Addr,
+    is_encrypted: bool,
+) -> Result<u32, NodeNetworkError> {
     let added = if is_encrypted { WIREGUARD_OVERHEAD_BYTES } else { 0 } + vxlan::OVERHEAD_BYTES;
     Ok(underlay_mtu(netlink, underlay).await? - added)
 }
 
 /// Returns the MTU of the link that has the underlay address.
-pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeError> {
+pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeNetworkError> {
     for link in netlink.list().await? {
         let addresses = netlink.addresses(&link).await?;
         if !addresses.iter().any(|address| address.addr() == underlay) {
@@ -266,44 +271,45 @@ pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Resul
         }
         let Link { name, mtu, .. } = link;
         return if mtu < UNDERLAY_MTU_MIN {
-            Err(NodeError::SmallUnderlay { link: name, mtu })
+            Err(NodeNetworkError::SmallUnderlay { link: name, mtu })
         } else {
             Ok(mtu)
         };
     }
-    Err(NodeError::NoUnderlay(underlay))
+    Err(NodeNetworkError::NoUnderlay(underlay))
 }
 
 async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<NodeLinks, LinkError> {
-    let void = BridgeSpec { name: VOID, mac: None, addresses: Vec::new(), mtu, up: false };
+    let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: Vec::new(), mtu, up: false };
     let void = bridge::ensure_bridge(netlink, &void).await?;
     let mac = Some(Mac::of(spec.overlay.addr()));
     let addresses = vec![spec.overlay, Ipv4Net::new_assert(spec.resolver, 32)];
     let main = BridgeSpec { name: BRIDGE, mac, addresses, mtu, up: true };
     let main = bridge::ensure_bridge(netlink, &main).await?;
     let bridges = [main.index, void.index];
-    let (hold, hold_tail) = ensure_outlet(netlink, [HOLD, HOLD_TAIL], bridges, Role::Hold).await?;
-    let (_, ask_tail) = ensure_outlet(netlink, [ASK, ASK_TAIL], bridges, Role::Ask).await?;
+    let (hold, hold_tail) =
+        ensure_capture_port(netlink, [BUFFER_PORT, BUFFER_PEER], bridges, PortRole::Buffer).await?;
+    let (_, ask_tail) = ensure_capture_port(netlink, [MISS_PORT, MISS_PEER], bridges, PortRole::Miss).await?;
     let tunnel = TunnelSpec { vni: spec.vni, port: spec.port, local: spec.underlay, mtu };
     let tunnel = vxlan::ensure_tunnel(netlink, &tunnel, main.index).await?;
     Ok(NodeLinks {
         bridge: main.index,
         void: void.index,
         tunnel: tunnel.index,
-        hold: hold.index,
-        hold_tail: hold_tail.index,
-        ask_tail: ask_tail.index,
+        buffer_port: hold.index,
+        buffer_peer: hold_tail.index,
+        miss_peer: ask_tail.index,
     })
 }
 
 /// Ensures a bridge port whose frames Dray captures with packet sockets. The port is one end of a veth pair.
 /// Its peer is up, for capturing, but attached to `dray-void`, so that the node's network stack doesn't
 /// respond to the frames.
-async fn ensure_outlet(
+async fn ensure_capture_port(
     netlink: &Netlink,
     [port, tail]: [&str; 2],
     [bridge, void]: [u32; 2],
-    role: Role,
+    role: PortRole,
 ) -> Result<(Link, Link), LinkError> {
     if netlink.find(port).await?.is_none() {
         netlink.create(port, LinkVeth::new(port, tail).build()).await?;
@@ -319,19 +325,19 @@ async fn ensure_outlet(
 }
 
 /// Name of the WireGuard link.
-pub(crate) const ENCRYPTING: &str = "dray-wg";
+pub(crate) const WIREGUARD_LINK: &str = "dray-wg";
 
 /// Bytes that WireGuard adds to a packet, as assumed by its own default MTU.
 pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
 
 /// The bridge port that receives frames without a forwarding entry.
-pub const ASK: &str = "dray-ask";
+pub const MISS_PORT: &str = "dray-ask";
 
-/// The veth peer of [`ASK`], where those frames are captured.
-pub const ASK_TAIL: &str = "dray-asked";
+/// The veth peer of [`MISS_PORT`], where those frames are captured.
+pub const MISS_PEER: &str = "dray-asked";
 
 /// The bridge port that receives frames addressed to frozen instances.
-pub const HOLD: &str = "dray-hold";
+pub const BUFFER_PORT: &str = "dray-hold";
 
-/// The veth peer of [`HOLD`], where those frames are captured.
-pub const HOLD_TAIL: &str = "dray-held";
+/// The veth peer of [`BUFFER_PORT`], where those frames are captured.
+pub const BUFFER_PEER: &str = "dray-held";

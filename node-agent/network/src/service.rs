@@ -23,17 +23,17 @@ use std::path::Path;
 use ipnet::Ipv4Net;
 
 use dray_linux::bpf::{self, Kind, Map};
-use program::{Chooser, HOOKS};
+use program::{HOOKS, ProgramGenerator};
 
 /// Capacities of the BPF maps for service IPs and for their backends.
 const SERVICES_MAX: u32 = 1 << 16;
-const TASKS_MAX: u32 = 1 << 20;
+const BACKENDS_MAX: u32 = 1 << 20;
 /// Capacity of the LRU map that translates the source of UDP replies back to the service IP. An evicted
 /// socket loses only that translation.
-const ASKED_MAX: u32 = 1 << 16;
+const REVERSE_NAT_MAX: u32 = 1 << 16;
 
 /// Number of client hash buckets per task for a service with session affinity.
-const GROUPS_PER_TASK: usize = 16;
+const BUCKETS_PER_TASK: usize = 16;
 
 /// The backends of a service IP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,9 +55,9 @@ pub struct ServiceError {
 
 /// The service IPs that this node's containers can connect to, backed by BPF maps.
 #[derive(Debug)]
-pub struct Services {
+pub struct ServiceTable {
     maps: Maps,
-    known: BTreeMap<Ipv4Addr, Known>,
+    installed: BTreeMap<Ipv4Addr, InstalledService>,
 }
 
 /// The maps that the BPF programs use.
@@ -66,30 +66,30 @@ struct Maps {
     /// Maps a service IP to its backend count, generation and session affinity flag.
     services: Map,
     /// Maps (service IP, generation, backend index) to a task address.
-    places: Map,
+    backends: Map,
     /// Maps (socket cookie, task address, port) to the service IP that the socket originally addressed.
-    asked: Map,
+    reverse_nat: Map,
 }
 
 #[derive(Debug)]
-struct Known {
+struct InstalledService {
     service: Service,
     generation: u32,
-    places: u32,
+    backend_count: u32,
 }
 
-impl Services {
+impl ServiceTable {
     /// Creates an empty service table that isn't attached to any cgroup yet.
-    pub fn new() -> Result<Services, ServiceError> {
+    pub fn new() -> Result<ServiceTable, ServiceError> {
         let make = || {
             Ok(Maps {
                 services: Map::new(Kind::Hash, 4, 12, SERVICES_MAX)?,
-                places: Map::new(Kind::Hash, 12, 4, TASKS_MAX)?,
-                asked: Map::new(Kind::Recent, 16, 4, ASKED_MAX)?,
+                backends: Map::new(Kind::Hash, 12, 4, BACKENDS_MAX)?,
+                reverse_nat: Map::new(Kind::LruHash, 16, 4, REVERSE_NAT_MAX)?,
             })
         };
         let maps = make().map_err(|cause| ServiceError { operation: "create a BPF map", cause })?;
-        Ok(Services { maps, known: BTreeMap::new() })
+        Ok(ServiceTable { maps, installed: BTreeMap::new() })
     }
 
     /// Attaches the BPF programs to a cgroup v2 and its descendants, replacing any earlier ones. `range` is
@@ -97,10 +97,17 @@ impl Services {
     pub fn attach(&self, cgroup: &Path, range: Ipv4Net, resolver: Ipv4Addr) -> Result<(), ServiceError> {
         let attach = || {
             let cgroup = File::open(cgroup)?;
-            let chooser =
-                Chooser::new(range, resolver, [&self.maps.services, &self.maps.places, &self.maps.asked]);
+            let chooser = ProgramGenerator::new(
+                range,
+                resolver,
+                [&self.maps.services, &self.maps.backends, &self.maps.reverse_nat],
+            );
             for hook in HOOKS {
-                bpf::attach_socket_address_program(cgroup.as_fd(), &chooser.program(hook), hook.number())?;
+                bpf::attach_socket_address_program(
+                    cgroup.as_fd(),
+                    &chooser.program(hook),
+                    hook.attach_type(),
+                )?;
             }
             Ok(())
         };
@@ -111,10 +118,10 @@ impl Services {
     pub fn replace(&mut self, wanted: &BTreeMap<Ipv4Addr, Service>) -> Result<(), ServiceError> {
         let failed = |cause| ServiceError { operation: "update a BPF map", cause };
         let gone: Vec<Ipv4Addr> =
-            self.known.keys().filter(|address| !wanted.contains_key(address)).copied().collect();
-        gone.into_iter().try_for_each(|address| self.forget(address)).map_err(failed)?;
+            self.installed.keys().filter(|address| !wanted.contains_key(address)).copied().collect();
+        gone.into_iter().try_for_each(|address| self.remove(address)).map_err(failed)?;
         for (address, service) in wanted {
-            if self.known.get(address).is_none_or(|known| known.service != *service) {
+            if self.installed.get(address).is_none_or(|known| known.service != *service) {
                 self.put(*address, service).map_err(failed)?;
             }
         }
@@ -124,48 +131,49 @@ impl Services {
     /// Writes the new backends before the service entry that refers to them, so that a lookup always finds a
     /// backend.
     fn put(&mut self, address: Ipv4Addr, service: &Service) -> io::Result<()> {
-        let places = places(service);
+        let places = backend_table(service);
         let count = u32::try_from(places.len()).map_err(io::Error::other)?;
-        let generation = self.known.get(&address).map_or(0, |known| known.generation.wrapping_add(1));
-        let key = number(address);
+        let generation = self.installed.get(&address).map_or(0, |known| known.generation.wrapping_add(1));
+        let key = raw_address(address);
         for (place, task) in (0..count).zip(&places) {
-            self.maps.places.set(&[key, generation, place], &[number(*task)])?;
+            self.maps.backends.set(&[key, generation, place], &[raw_address(*task)])?;
         }
         self.maps.services.set(&[key], &[count, generation, u32::from(service.sticky)])?;
-        let known = Known { service: service.clone(), generation, places: count };
-        match self.known.insert(address, known) {
-            Some(old) => self.forget_places(address, &old),
+        let known = InstalledService { service: service.clone(), generation, backend_count: count };
+        match self.installed.insert(address, known) {
+            Some(old) => self.remove_backends(address, &old),
             None => Ok(()),
         }
     }
 
-    fn forget(&mut self, address: Ipv4Addr) -> io::Result<()> {
-        self.maps.services.remove(&[number(address)])?;
-        match self.known.remove(&address) {
-            Some(old) => self.forget_places(address, &old),
+    fn remove(&mut self, address: Ipv4Addr) -> io::Result<()> {
+        self.maps.services.remove(&[raw_address(address)])?;
+        match self.installed.remove(&address) {
+            Some(old) => self.remove_backends(address, &old),
             None => Ok(()),
         }
     }
 
-    fn forget_places(&self, address: Ipv4Addr, known: &Known) -> io::Result<()> {
-        let mut places = 0..known.places;
-        places.try_for_each(|place| self.maps.places.remove(&[number(address), known.generation, place]))
+    fn remove_backends(&self, address: Ipv4Addr, known: &InstalledService) -> io::Result<()> {
+        let mut places = 0..known.backend_count;
+        places
+            .try_for_each(|place| self.maps.backends.remove(&[raw_address(address), known.generation, place]))
     }
 }
 
 /// Converts an address to the network-byte-order `u32` that the BPF programs read.
-fn number(address: Ipv4Addr) -> u32 {
+fn raw_address(address: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(address.octets())
 }
 
 /// Returns the backend table that connections are distributed over. With session affinity, each entry is a
 /// hash bucket of clients, assigned to the task with the highest hash for that bucket (rendezvous hashing). A
 /// bucket thus keeps its task when other tasks are removed.
-pub(crate) fn places(service: &Service) -> Vec<Ipv4Addr> {
+pub(crate) fn backend_table(service: &Service) -> Vec<Ipv4Addr> {
     if !service.sticky {
         return service.tasks.clone();
     }
-    let groups = (service.tasks.len() * GROUPS_PER_TASK).next_power_of_two().max(256);
+    let groups = (service.tasks.len() * BUCKETS_PER_TASK).next_power_of_two().max(256);
     let of_group = |group: usize| service.tasks.iter().max_by_key(|task| mix(group as u64, **task)).copied();
     (0..groups).filter_map(of_group).collect()
 }
@@ -184,14 +192,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_of_clients_keeps_its_task_when_another_one_goes() {
+    fn affinity_survives_removal_of_another_task() {
         let task = |number| Ipv4Addr::new(10, 88, 0, number);
-        let of =
-            |tasks: &[u8]| places(&Service { tasks: tasks.iter().map(|n| task(*n)).collect(), sticky: true });
+        let of = |tasks: &[u8]| {
+            backend_table(&Service { tasks: tasks.iter().map(|n| task(*n)).collect(), sticky: true })
+        };
         let (before, after) = (of(&[1, 2, 3, 4]), of(&[1, 2, 4]));
         assert_eq!((before.len(), after.len()), (256, 256));
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after);
-        assert!(moved.clone().all(|(before, _)| *before == task(3)), "only the removed task's buckets may be reassigned");
-        assert!((40..90).contains(&moved.count()), "the removed task should own about a quarter of the buckets");
+        assert!(
+            moved.clone().all(|(before, _)| *before == task(3)),
+            "only the removed task's buckets may be reassigned"
+        );
+        assert!(
+            (40..90).contains(&moved.count()),
+            "the removed task should own about a quarter of the buckets"
+        );
     }
 }

@@ -62,7 +62,7 @@ impl PacketSocket {
 
     /// Opens a packet socket that queues frames arriving on `link` in a kernel buffer of `buffer_bytes`. If
     /// `mac` is given, only frames addressed to it are queued. The socket can also send.
-    pub(crate) fn keeper(link: u32, mac: Option<Mac>, buffer_bytes: i32) -> io::Result<Self> {
+    pub(crate) fn capture(link: u32, mac: Option<Mac>, buffer_bytes: i32) -> io::Result<Self> {
         let socket = Self::sender()?;
         socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &buffer_bytes)?;
         socket.set(libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
@@ -79,7 +79,7 @@ impl PacketSocket {
     }
 
     /// Registers the socket with tokio, so that callers can await frames. Requires a tokio runtime.
-    pub(crate) fn watched(self) -> io::Result<AsyncFd<Self>> {
+    pub(crate) fn into_async(self) -> io::Result<AsyncFd<Self>> {
         // SAFETY: the socket owns its descriptor, never replaces it, and lives as long as the returned value.
         Ok(unsafe { AsyncFd::register_with_interest(self, Interest::READABLE) }?)
     }
@@ -215,23 +215,23 @@ mod tests {
         [[0; OFFLOAD_HEADER_BYTES + 12].as_slice(), &[0x88, 0xb5, number], &[0; 60]].concat()
     }
 
-    fn kept(socket: &PacketSocket) -> Vec<u8> {
+    fn queued(socket: &PacketSocket) -> Vec<u8> {
         let frames = std::iter::from_fn(|| socket.receive().unwrap());
         frames.map(|frame| frame[OFFLOAD_HEADER_BYTES + 14]).collect()
     }
 
     /// Otherwise the buffer of a container that sends continuously would never drain.
     #[test]
-    fn what_comes_after_the_stop_is_not_kept() {
+    fn stop_receiving_drops_later_frames() {
         let work = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
             let (sender, keeper) =
-                (PacketSocket::sender().unwrap(), PacketSocket::keeper(LOOPBACK, None, 1 << 20).unwrap());
+                (PacketSocket::sender().unwrap(), PacketSocket::capture(LOOPBACK, None, 1 << 20).unwrap());
             (0..3).for_each(|number| sender.send(LOOPBACK, &frame(number)).unwrap());
             keeper.stop_receiving().unwrap();
             (3..6).for_each(|number| sender.send(LOOPBACK, &frame(number)).unwrap());
-            assert_eq!(kept(&keeper), [0, 1, 2]);
+            assert_eq!(queued(&keeper), [0, 1, 2]);
         };
         thread::spawn(work).join().unwrap();
     }

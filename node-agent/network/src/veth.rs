@@ -1,7 +1,7 @@
 //! The veth pair that connects an instance: its host end on the node, `eth0` in the container's namespace.
 //!
 //! A host end is named after its instance, has the instance id as its alias, and is created *blocked*:
-//! nothing reaches a new namespace until [`crate::shield`] unblocks it. The container's network namespace is
+//! nothing reaches a new namespace until [`crate::ingress_block`] unblocks it. The container's network namespace is
 //! owned by the container's user namespace, in which the node's root has all capabilities.
 
 use std::net::Ipv4Addr;
@@ -11,10 +11,10 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkUnspec, LinkVeth};
 
 use crate::address::{HOST_END_PREFIX, Mac, host_end_name};
+use crate::ingress_block::IngressBlock;
 use crate::netlink::{Link, LinkError, Netlink, by_index};
 use crate::netns::NetNs;
-use crate::node::{NodeNetwork, set};
-use crate::shield::Shield;
+use crate::node::{NodeNetwork, set_sysctl};
 
 /// Name of the link inside the container.
 pub const CONTAINER_END: &str = "eth0";
@@ -34,7 +34,7 @@ pub struct HostEnd {
     pub link: String,
     /// The owning instance, or `None` if the agent died between creating the link and setting its alias.
     pub instance: Option<String>,
-    pub shield: Shield,
+    pub ingress_block: IngressBlock,
 }
 
 /// An error while setting up an instance's veth pair.
@@ -42,11 +42,7 @@ pub struct HostEnd {
 pub enum VethError {
     /// The link name derived from the instance id is in use by another instance.
     #[error("link {link} belongs to instance {owner}, not to {instance}")]
-    Taken {
-        link: String,
-        owner: String,
-        instance: String,
-    },
+    NameConflict { link: String, owner: String, instance: String },
     /// A link could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
@@ -59,7 +55,7 @@ enum PairStep {
     Delete,
     Create,
     /// Set the host end's alias to the instance id.
-    Name,
+    SetAlias,
 }
 
 /// Lists the changes that bring an instance's veth pair to its desired state. Pure.
@@ -68,15 +64,15 @@ fn plan_pair(
     host: Option<&Link>,
     container: Option<&Link>,
 ) -> Result<Vec<PairStep>, VethError> {
-    let Some(link) = host else { return Ok(vec![PairStep::Create, PairStep::Name]) };
+    let Some(link) = host else { return Ok(vec![PairStep::Create, PairStep::SetAlias]) };
     match link.alias.as_deref() {
-        Some(owner) if owner != spec.instance => Err(VethError::Taken {
+        Some(owner) if owner != spec.instance => Err(VethError::NameConflict {
             link: link.name.clone(),
             owner: owner.to_owned(),
             instance: spec.instance.to_owned(),
         }),
-        _ if container.is_none() => Ok(vec![PairStep::Delete, PairStep::Create, PairStep::Name]),
-        None => Ok(vec![PairStep::Name]),
+        _ if container.is_none() => Ok(vec![PairStep::Delete, PairStep::Create, PairStep::SetAlias]),
+        None => Ok(vec![PairStep::SetAlias]),
         Some(_) => Ok(Vec::new()),
     }
 }
@@ -86,7 +82,7 @@ impl NodeNetwork {
     /// brings its links up. A new veth pair starts blocked; an existing one keeps its block state.
     pub async fn ensure_veth(&self, spec: &VethSpec<'_>, container: &NetNs) -> Result<(), VethError> {
         let name = host_end_name(spec.instance);
-        container.run(settle_inside).map_err(LinkError::from)?;
+        container.run(apply_container_sysctls).map_err(LinkError::from)?;
         let inside = Netlink::open_in(container)?;
         let host = self.netlink().find(&name).await?;
         for step in plan_pair(spec, host.as_ref(), inside.find(CONTAINER_END).await?.as_ref())? {
@@ -115,8 +111,8 @@ impl NodeNetwork {
     }
 
     fn host_end(&self, link: Link) -> HostEnd {
-        let shield = Shield::of(&link, self.bridge());
-        HostEnd { link: link.name, instance: link.alias, shield }
+        let ingress_block = IngressBlock::of(&link, self.bridge());
+        HostEnd { link: link.name, instance: link.alias, ingress_block }
     }
 
     async fn apply_pair_step(
@@ -129,7 +125,7 @@ impl NodeNetwork {
         match step {
             PairStep::Delete => self.netlink().delete(name).await.map(drop),
             PairStep::Create => self.create_pair(spec, container, name).await,
-            PairStep::Name => {
+            PairStep::SetAlias => {
                 let link = self.netlink().get(name).await?;
                 let message = by_index(link.index).alias(spec.instance).build();
                 self.netlink().change("set the alias of", name, message).await
@@ -166,13 +162,13 @@ impl NodeNetwork {
 }
 
 /// Sets the sysctls of a new container's network namespace.
-fn settle_inside() {
+fn apply_container_sysctls() {
     // As on `dray0`, disable IPv6 on the link that is created next. Loopback keeps it.
-    set("net/ipv6/conf/default/disable_ipv6", "1");
+    set_sysctl("net/ipv6/conf/default/disable_ipv6", "1");
     // Let any user bind any port: the namespace isn't shared with anyone this could harm.
-    set("net/ipv4/ip_unprivileged_port_start", "0");
+    set_sysctl("net/ipv4/ip_unprivileged_port_start", "0");
     // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
-    set("net/mptcp/enabled", "0");
+    set_sysctl("net/mptcp/enabled", "0");
 }
 
 #[cfg(test)]
@@ -193,17 +189,17 @@ mod tests {
     }
 
     #[test]
-    fn plans() {
+    fn plans_veth_changes() {
         let spec = VethSpec { instance: "redis-0@3", address: Ipv4Addr::new(10, 88, 1, 1) };
         let check = |host: Option<Link>, container: Option<Link>, want: &[PairStep]| {
             assert_eq!(plan_pair(&spec, host.as_ref(), container.as_ref()).unwrap(), want);
         };
-        use PairStep::{Create, Delete, Name};
-        check(None, None, &[Create, Name]);
+        use PairStep::{Create, Delete, SetAlias};
+        check(None, None, &[Create, SetAlias]);
         check(Some(link(Some("redis-0@3"))), Some(link(None)), &[]);
-        check(Some(link(None)), Some(link(None)), &[Name]);
-        check(Some(link(Some("redis-0@3"))), None, &[Delete, Create, Name]);
-        check(Some(link(None)), None, &[Delete, Create, Name]);
+        check(Some(link(None)), Some(link(None)), &[SetAlias]);
+        check(Some(link(Some("redis-0@3"))), None, &[Delete, Create, SetAlias]);
+        check(Some(link(None)), None, &[Delete, Create, SetAlias]);
         let taken = plan_pair(&spec, Some(&link(Some("web-7@1"))), None).unwrap_err();
         assert!(taken.to_string().ends_with("belongs to instance web-7@1, not to redis-0@3"), "{taken}");
     }

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 
 use rtnetlink::LinkVxlan;
 
-use crate::bridge::{self, Role};
-use crate::netlink::{Link, LinkError, Netlink, Tunnel, by_index};
+use crate::bridge::{self, PortRole};
+use crate::netlink::{Link, LinkError, Netlink, VxlanSettings, by_index};
 
 /// Name of the tunnel device.
 pub const TUNNEL: &str = "dray-vx";
@@ -41,7 +41,7 @@ pub enum TunnelStep {
 
 /// Lists the changes that bring the VXLAN device to its desired state. Pure.
 pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<TunnelStep> {
-    let settings = Tunnel { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
+    let settings = VxlanSettings { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
     let fresh = [TunnelStep::Create, TunnelStep::SetMtu, TunnelStep::Attach, TunnelStep::Up];
     let Some(link) = have else { return fresh.to_vec() };
     if link.tunnel != Some(settings) {
@@ -62,7 +62,7 @@ pub async fn ensure_tunnel(netlink: &Netlink, want: &TunnelSpec, bridge: u32) ->
         apply_tunnel_step(netlink, want, bridge, step).await?;
     }
     let link = netlink.get(TUNNEL).await?;
-    bridge::set_port(netlink, &link, Role::Tunnel).await?;
+    bridge::set_port(netlink, &link, PortRole::Tunnel).await?;
     Ok(link)
 }
 
@@ -92,9 +92,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans() {
+    fn plans_tunnel_changes() {
         let want = TunnelSpec { vni: 88, port: 4789, local: Ipv4Addr::new(10, 77, 0, 11), mtu: 1450 };
-        let tunnel = Tunnel { vni: 88, port: 4789, local: Some(want.local), learning: false };
+        let tunnel = VxlanSettings { vni: 88, port: 4789, local: Some(want.local), learning: false };
         let link = Link {
             index: 7,
             name: TUNNEL.to_owned(),
@@ -115,10 +115,10 @@ mod tests {
         check(Some(&Link { up: false, mtu: 1500, ..link.clone() }), &[SetMtu, Up]);
         let again = [Delete, Create, SetMtu, Attach, Up];
         for other in [
-            Tunnel { vni: 89, ..tunnel },
-            Tunnel { port: 8472, ..tunnel },
-            Tunnel { local: None, ..tunnel },
-            Tunnel { learning: true, ..tunnel },
+            VxlanSettings { vni: 89, ..tunnel },
+            VxlanSettings { port: 8472, ..tunnel },
+            VxlanSettings { local: None, ..tunnel },
+            VxlanSettings { learning: true, ..tunnel },
         ] {
             check(Some(&Link { tunnel: Some(other), ..link.clone() }), &again);
         }

@@ -18,12 +18,12 @@ pub const MACHINE_END: &str = "eth0";
 
 /// A bridge in its own network namespace that connects simulated machines.
 #[derive(Clone, Debug)]
-pub struct Wire {
+pub struct VirtualSwitch {
     netlink: Netlink,
     switch: u32,
 }
 
-impl Wire {
+impl VirtualSwitch {
     /// Creates the switch in `namespace`, unless it already exists.
     pub async fn ensure(namespace: &NetNs) -> Result<Self, LinkError> {
         let netlink = Netlink::open_in(namespace)?;

@@ -1,13 +1,13 @@
 //! The HTTP client for one registry: URLs, authentication and retries.
 
-use crate::http::{ANSWER_TIMEOUT, body, succeeded, within};
+use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use reqwest::{Method, Proxy, RequestBuilder, Response, StatusCode, Url};
 
 use crate::error::RegistryError;
-use crate::login::{Challenge, Login, Proof};
+use crate::login::{AuthChallenge, Login, RequestAuth};
 use crate::{redirect, retry, tls};
 
 /// Docker Hub's host name in image references. Its registry and search APIs are served by other hosts.
@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connection settings for a registry.
 #[derive(Clone, Default)]
-pub struct Settings {
+pub struct RegistrySettings {
     /// `host` or `host:port`.
     pub host: String,
     /// Credentials, sent only if the registry requests authentication.
@@ -30,32 +30,33 @@ pub struct Settings {
 }
 
 /// A callback that notifies the user of a delay, such as a retry.
-pub type Notify = Arc<dyn Fn(String) + Send + Sync>;
+pub type RetryNotifier = Arc<dyn Fn(String) + Send + Sync>;
 
 /// A client for one OCI registry.
-pub struct Registry {
-    settings: Settings,
+pub struct RegistryClient {
+    settings: RegistrySettings,
     http: reqwest::Client,
     base: Url,
     /// The scope requested for bearer tokens.
     scope: String,
-    proof: Mutex<Proof>,
-    notify: Notify,
+    auth: Mutex<RequestAuth>,
+    notify: RetryNotifier,
 }
 
 /// A client for one repository in a registry.
 pub struct Repository {
-    pub(crate) registry: Registry,
+    pub(crate) registry: RegistryClient,
     name: String,
 }
 
-impl Registry {
+impl RegistryClient {
     /// Validates the settings and creates a client. Doesn't connect until the first request.
-    pub fn new(settings: Settings, notify: Notify) -> Result<Registry, RegistryError> {
+    pub fn new(settings: RegistrySettings, notify: RetryNotifier) -> Result<RegistryClient, RegistryError> {
         let scheme = if settings.plain_http { "http" } else { "https" };
         let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
         let base = Url::parse(&format!("{scheme}://{host}/v2/"));
-        let base = base.map_err(|error| RegistryError::Settings(format!("invalid registry host {host:?}: {error}")))?;
+        let base = base
+            .map_err(|error| RegistryError::Settings(format!("invalid registry host {host:?}: {error}")))?;
         // Signature keys are looked up by the literal host, so an alias such as `:0443` must not reach the
         // same registry.
         let with_port = format!(
@@ -64,7 +65,10 @@ impl Registry {
             base.port_or_known_default().unwrap_or_default()
         );
         if host != base.authority() && host != with_port {
-            return Err(RegistryError::Settings(format!("registry host {host} must be written as {}", base.authority())));
+            return Err(RegistryError::Settings(format!(
+                "registry host {host} must be written as {}",
+                base.authority()
+            )));
         }
         let mut http = reqwest::Client::builder()
             .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
@@ -77,22 +81,22 @@ impl Registry {
             let unusable = |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
-        let (scope, proof) = (String::new(), Mutex::new(Proof::Nothing));
-        Ok(Registry { settings, http: http.build()?, base, scope, proof, notify })
+        let (scope, auth) = (String::new(), Mutex::new(RequestAuth::Anonymous));
+        Ok(RegistryClient { settings, http: http.build()?, base, scope, auth, notify })
     }
 
     /// Returns a client with pull access to a repository, such as `library/redis`.
-    pub fn reading(self, name: &str) -> Repository {
+    pub fn for_pull(self, name: &str) -> Repository {
         Repository {
-            registry: Registry { scope: format!("repository:{name}:pull"), ..self },
+            registry: RegistryClient { scope: format!("repository:{name}:pull"), ..self },
             name: name.into(),
         }
     }
 
     /// Returns a client with pull and push access to a repository.
-    pub fn writing(self, name: &str) -> Repository {
+    pub fn for_push(self, name: &str) -> Repository {
         Repository {
-            registry: Registry { scope: format!("repository:{name}:pull,push"), ..self },
+            registry: RegistryClient { scope: format!("repository:{name}:pull,push"), ..self },
             name: name.into(),
         }
     }
@@ -100,7 +104,7 @@ impl Registry {
     /// Tests the connection and credentials. Returns whether the registry required authentication.
     pub async fn check(&self) -> Result<bool, RegistryError> {
         self.read(self.base.clone()).await?;
-        Ok(!matches!(self.proof(), Proof::Nothing))
+        Ok(!matches!(self.auth(), RequestAuth::Anonymous))
     }
 
     /// The registry's host.
@@ -115,11 +119,12 @@ impl Registry {
 
     /// Fetches a small document, with retries.
     pub(crate) async fn read(&self, url: Url) -> Result<Vec<u8>, RegistryError> {
-        self.repeat(|| async { body(self.send(Method::GET, &url, |request| request).await?).await }).await
+        self.with_retries(|| async { body(self.send(Method::GET, &url, |request| request).await?).await })
+            .await
     }
 
     /// Runs `attempt` until it succeeds or the retry policy gives up.
-    pub(crate) async fn repeat<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
+    pub(crate) async fn with_retries<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
     where
         F: Future<Output = Result<T, RegistryError>>,
     {
@@ -127,18 +132,18 @@ impl Registry {
         loop {
             match attempt().await {
                 Ok(done) => return Ok(done),
-                Err(error) => self.pause_after(error, &mut failures).await?,
+                Err(error) => self.back_off(error, &mut failures).await?,
             }
         }
     }
 
     /// Counts a failure and sleeps until the next attempt. Returns the error if it should not be retried.
-    pub(crate) async fn pause_after(
+    pub(crate) async fn back_off(
         &self,
         error: RegistryError,
         failures: &mut u32,
     ) -> Result<(), RegistryError> {
-        let Some(pause) = retry::pause(&error, *failures) else { return Err(error) };
+        let Some(pause) = retry::delay(&error, *failures) else { return Err(error) };
         *failures += 1;
         (self.notify)(format!("{}: {error}; retrying in {pause:?}", self.host()));
         tokio::time::sleep(pause).await;
@@ -154,42 +159,44 @@ impl Registry {
         complete: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
         let request = || complete(self.http.request(method.clone(), url.clone()));
-        let answer = self.send_once(url, request()).await?;
+        let response = self.send_once(url, request()).await?;
         // Never send credentials to a host that the registry redirected to.
-        let asks = answer.status() == StatusCode::UNAUTHORIZED && self.is_own(answer.url());
-        let Some(challenge) = Challenge::of(&answer, &self.scope).filter(|_| asks) else {
-            return succeeded(answer).await;
+        let needs_auth =
+            response.status() == StatusCode::UNAUTHORIZED && self.is_registry_origin(response.url());
+        let Some(challenge) = AuthChallenge::from_response(&response, &self.scope).filter(|_| needs_auth)
+        else {
+            return check_status(response).await;
         };
-        let proof = challenge.answer(&self.http, self.settings.login.as_ref()).await?;
-        *self.proof.lock().unwrap_or_else(PoisonError::into_inner) = proof;
-        succeeded(self.send_once(url, request()).await?).await
+        let auth = challenge.authenticate(&self.http, self.settings.login.as_ref()).await?;
+        *self.auth.lock().unwrap_or_else(PoisonError::into_inner) = auth;
+        check_status(self.send_once(url, request()).await?).await
     }
 
     async fn send_once(&self, url: &Url, request: RequestBuilder) -> Result<Response, RegistryError> {
-        let proof = if self.is_own(url) { self.proof() } else { Proof::Nothing };
-        let request = proof.add_to(request).build()?;
-        let answer = within(
-            request.timeout().copied().unwrap_or(ANSWER_TIMEOUT),
+        let auth = if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous };
+        let request = auth.add_to(request).build()?;
+        let response = with_timeout(
+            request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT),
             redirect::follow(&self.http, request),
         )
         .await?;
         // The registry itself authorized the request, so a presigned URL may have expired. A retry gets a new
         // one.
-        if answer.status() == StatusCode::FORBIDDEN && !self.is_own(answer.url()) {
-            let store = answer.url().host_str().unwrap_or_default();
-            return Err(RegistryError::Broken(format!(
+        if response.status() == StatusCode::FORBIDDEN && !self.is_registry_origin(response.url()) {
+            let store = response.url().host_str().unwrap_or_default();
+            return Err(RegistryError::Interrupted(format!(
                 "the registry's storage backend {store} returned 403 Forbidden"
             )));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn is_own(&self, url: &Url) -> bool {
+    fn is_registry_origin(&self, url: &Url) -> bool {
         url.origin() == self.base.origin()
     }
 
-    fn proof(&self) -> Proof {
-        self.proof.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn auth(&self) -> RequestAuth {
+        self.auth.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

@@ -8,7 +8,7 @@ use reqwest::StatusCode;
 use serde_json::Value;
 
 /// Maximum number of characters of a registry's response that an error quotes.
-const WORDS_MAX: usize = 300;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 /// A failed registry request. The caller adds which registry and request it was.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum RegistryError {
     Unreachable(String),
     /// The connection was interrupted or timed out.
     #[error("the connection to the registry was interrupted: {0}")]
-    Broken(String),
+    Interrupted(String),
     /// The registry's TLS certificate failed verification.
     #[error("the registry's certificate is not trusted: {0}")]
     Untrusted(String),
@@ -34,10 +34,10 @@ pub enum RegistryError {
     #[error("not found: the registry returned {0}")]
     NotFound(String),
     /// The registry is temporarily unavailable or is rate limiting.
-    #[error("the registry returned {words}{}", wait.map(|wait| format!("; retry after {} s", wait.as_secs())).unwrap_or_default())]
+    #[error("the registry returned {message}{}", wait.map(|wait| format!("; retry after {} s", wait.as_secs())).unwrap_or_default())]
     Busy {
         /// The registry's error message and HTTP status.
-        words: String,
+        message: String,
         /// The response's `Retry-After` header.
         wait: Option<Duration>,
     },
@@ -49,10 +49,7 @@ pub enum RegistryError {
     Malformed(String),
     /// A manifest or blob doesn't match its expected digest.
     #[error("digest mismatch: the registry sent {actual}, expected {expected}")]
-    Mismatch {
-        expected: Digest,
-        actual: Digest,
-    },
+    Mismatch { expected: Digest, actual: Digest },
     /// The image has no signature from a trusted key. Holds the number of other signatures found.
     #[error("the image isn't signed by a trusted key (other signatures: {0})")]
     Unsigned(usize),
@@ -60,18 +57,18 @@ pub enum RegistryError {
 
 impl RegistryError {
     /// Classifies a non-success response by its status.
-    pub(crate) fn of_answer(status: StatusCode, body: &[u8], wait: Option<Duration>) -> Self {
-        let words = words(status, body);
+    pub(crate) fn from_response(status: StatusCode, body: &[u8], wait: Option<Duration>) -> Self {
+        let message = response_message(status, body);
         match status.as_u16() {
-            401 | 403 => Self::Denied(words),
-            404 => Self::NotFound(words),
-            408 | 429 | 500 | 502..=504 => Self::Busy { words, wait },
-            _ => Self::Refused(words),
+            401 | 403 => Self::Denied(message),
+            404 => Self::NotFound(message),
+            408 | 429 | 500 | 502..=504 => Self::Busy { message, wait },
+            _ => Self::Refused(message),
         }
     }
 
-    pub(crate) fn stalled(limit: Duration) -> Self {
-        Self::Broken(format!("timed out after {} s without data", limit.as_secs()))
+    pub(crate) fn timed_out(limit: Duration) -> Self {
+        Self::Interrupted(format!("timed out after {} s without data", limit.as_secs()))
     }
 }
 
@@ -79,13 +76,13 @@ impl From<reqwest::Error> for RegistryError {
     fn from(error: reqwest::Error) -> Self {
         // A blob's URL may contain a token.
         let error = error.without_url();
-        let cause = first_cause(&error);
+        let cause = root_cause(&error);
         match cause.downcast_ref() {
-            Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(distrust(why)),
+            Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(describe_certificate_error(why)),
             Some(rustls::Error::InvalidMessage(_)) if error.is_connect() => Self::NotTls,
             _ if error.is_connect() => Self::Unreachable(cause.to_string()),
             _ if error.is_builder() || error.is_redirect() => Self::Malformed(cause.to_string()),
-            _ => Self::Broken(cause.to_string()),
+            _ => Self::Interrupted(cause.to_string()),
         }
     }
 }
@@ -97,29 +94,29 @@ impl From<serde_json::Error> for RegistryError {
 }
 
 /// Describes a certificate error in plain language where rustls only prints a variant name.
-fn distrust(why: &rustls::CertificateError) -> String {
+fn describe_certificate_error(why: &rustls::CertificateError) -> String {
     match why.to_string() {
         name if name == "UnknownIssuer" => "it is signed by an unknown authority".into(),
         name if name.contains("CaUsedAsEndEntity") => "it is self-signed".into(),
-        words => words,
+        message => message,
     }
 }
 
-fn first_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static) {
+fn root_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static) {
     // `source` of an I/O error skips the error that it wraps.
     match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
-        Some(wrapped) => first_cause(wrapped),
-        None => error.source().map_or(error, first_cause),
+        Some(wrapped) => root_cause(wrapped),
+        None => error.source().map_or(error, root_cause),
     }
 }
 
 /// Formats a response's error messages and status. The messages are quoted and escaped, so they can't inject
 /// terminal control sequences.
-fn words(status: StatusCode, body: &[u8]) -> String {
+fn response_message(status: StatusCode, body: &[u8]) -> String {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
     let errors = json["errors"].as_array().into_iter().flatten();
     let messages: Vec<_> = errors.filter_map(|error| error["message"].as_str()).collect();
     let text = if messages.is_empty() { String::from_utf8_lossy(body).into() } else { messages.join("; ") };
-    let text: String = text.trim().chars().take(WORDS_MAX).collect();
+    let text: String = text.trim().chars().take(MAX_MESSAGE_CHARS).collect();
     if text.is_empty() || text.starts_with('<') { status.to_string() } else { format!("{text:?} ({status})") }
 }

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 
 /// Timeout for a registry to start responding. Generous, because a mirror may first have to query its
 /// upstream.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a response body into memory. Fails if it exceeds `MAX_DOCUMENT_BYTES`.
 pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError> {
     let mut body = Vec::new();
-    while let Some(chunk) = within(STALL_TIMEOUT, answer.chunk()).await? {
+    while let Some(chunk) = with_timeout(BODY_IDLE_TIMEOUT, answer.chunk()).await? {
         body.extend_from_slice(&chunk);
         if body.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(RegistryError::Malformed(format!(
@@ -24,24 +24,24 @@ pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError>
 }
 
 /// Converts a non-success response into an error.
-pub(crate) async fn succeeded(answer: Response) -> Result<Response, RegistryError> {
+pub(crate) async fn check_status(answer: Response) -> Result<Response, RegistryError> {
     let status = answer.status();
     if status.is_success() {
         return Ok(answer);
     }
     let wait = header(&answer, "retry-after").and_then(|text| retry::retry_after(text, SystemTime::now()));
-    Err(RegistryError::of_answer(status, &body(answer).await.unwrap_or_default(), wait))
+    Err(RegistryError::from_response(status, &body(answer).await.unwrap_or_default(), wait))
 }
 
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = reqwest::Result<T>>,
 ) -> Result<T, RegistryError> {
-    Ok(tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::stalled(limit))??)
+    Ok(tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::timed_out(limit))??)
 }
 
 /// Timeout between two chunks of a response body.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
     answer.headers().get(name)?.to_str().ok()

@@ -19,9 +19,9 @@ mod search;
 mod signature;
 mod tls;
 
-pub use client::{Notify, Registry, Repository, Settings};
+pub use client::{RegistryClient, RegistrySettings, Repository, RetryNotifier};
 pub use error::RegistryError;
 pub use login::Login;
-pub use pull::Fetched;
-pub use search::{Found, close_tags};
-pub use signature::Keys;
+pub use pull::FetchedManifest;
+pub use search::{SearchResult, similar_tags};
+pub use signature::TrustedKeys;

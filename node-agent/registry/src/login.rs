@@ -6,7 +6,7 @@ use reqwest::{RequestBuilder, Response, Url};
 use serde_json::Value;
 
 use crate::error::RegistryError;
-use crate::http::{ANSWER_TIMEOUT, body, succeeded, within};
+use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 
 /// Registry credentials. Deliberately not `Debug`, so that they can't end up in a log.
 #[derive(Clone)]
@@ -18,44 +18,44 @@ pub struct Login {
 
 /// The authorization attached to requests to a registry.
 #[derive(Clone)]
-pub(crate) enum Proof {
-    Nothing,
-    Password(Login),
-    Token(String),
+pub(crate) enum RequestAuth {
+    Anonymous,
+    Basic(Login),
+    Bearer(String),
 }
 
 /// The authentication scheme that a registry requests in `WWW-Authenticate`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Challenge {
-    Password,
+pub(crate) enum AuthChallenge {
+    Basic,
     /// A bearer token must be fetched from this URL.
-    Token(Url),
+    Bearer(Url),
 }
 
-impl Proof {
+impl RequestAuth {
     pub(crate) fn add_to(&self, request: RequestBuilder) -> RequestBuilder {
         match self {
-            Proof::Nothing => request,
-            Proof::Password(login) => request.basic_auth(&login.username, Some(&login.password)),
-            Proof::Token(token) => request.bearer_auth(token),
+            RequestAuth::Anonymous => request,
+            RequestAuth::Basic(login) => request.basic_auth(&login.username, Some(&login.password)),
+            RequestAuth::Bearer(token) => request.bearer_auth(token),
         }
     }
 }
 
-impl Challenge {
+impl AuthChallenge {
     /// Parses a response's challenge. The token URL requests `scope` plus any scopes that the challenge
     /// names.
-    pub(crate) fn of(answer: &Response, scope: &str) -> Option<Challenge> {
-        let headers = answer.headers().get_all(WWW_AUTHENTICATE);
-        let all = headers.iter().filter_map(|header| Challenge::parse(header.to_str().ok()?, scope));
+    pub(crate) fn from_response(response: &Response, scope: &str) -> Option<AuthChallenge> {
+        let headers = response.headers().get_all(WWW_AUTHENTICATE);
+        let all = headers.iter().filter_map(|header| AuthChallenge::parse(header.to_str().ok()?, scope));
         // Prefer bearer tokens, which are also issued to anonymous clients.
-        all.min_by_key(|challenge| *challenge == Challenge::Password)
+        all.min_by_key(|challenge| *challenge == AuthChallenge::Basic)
     }
 
-    fn parse(header: &str, scope: &str) -> Option<Challenge> {
+    fn parse(header: &str, scope: &str) -> Option<AuthChallenge> {
         let challenges = http_auth::parse_challenges(header).ok()?;
         let find = |scheme| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
-        let Some(bearer) = find("bearer") else { return find("basic").map(|_| Challenge::Password) };
+        let Some(bearer) = find("bearer") else { return find("basic").map(|_| AuthChallenge::Basic) };
         let value = |wanted| {
             let found = bearer.params.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
             found.map(|(_, value)| value.to_unescaped())
@@ -66,27 +66,32 @@ impl Challenge {
         url.query_pairs_mut()
             .extend_pairs(value("service").map(|service| ("service", service)))
             .extend_pairs(scopes.map(|scope| ("scope", scope)));
-        Some(Challenge::Token(url))
+        Some(AuthChallenge::Bearer(url))
     }
 
     /// Obtains the authorization that the challenge requires. Even public images need a token, which is
     /// issued anonymously.
-    pub(crate) async fn answer(
+    pub(crate) async fn authenticate(
         self,
         http: &reqwest::Client,
         login: Option<&Login>,
-    ) -> Result<Proof, RegistryError> {
-        let password = login.cloned().map_or(Proof::Nothing, Proof::Password);
-        let Challenge::Token(url) = self else { return Ok(password) };
-        let answer =
-            within(ANSWER_TIMEOUT, crate::redirect::follow(http, password.add_to(http.get(url)).build()?))
-                .await?;
-        let answer: Value = serde_json::from_slice(&body(succeeded(answer).await?).await?)?;
-        let token =
-            ["token", "access_token"].iter().filter_map(|key| answer[key].as_str()).find(|t| !t.is_empty());
+    ) -> Result<RequestAuth, RegistryError> {
+        let password = login.cloned().map_or(RequestAuth::Anonymous, RequestAuth::Basic);
+        let AuthChallenge::Bearer(url) = self else { return Ok(password) };
+        let token_response = with_timeout(
+            RESPONSE_TIMEOUT,
+            crate::redirect::follow(http, password.add_to(http.get(url)).build()?),
+        )
+        .await?;
+        let token_response: Value =
+            serde_json::from_slice(&body(check_status(token_response).await?).await?)?;
+        let token = ["token", "access_token"]
+            .iter()
+            .filter_map(|key| token_response[key].as_str())
+            .find(|t| !t.is_empty());
         let token =
             token.ok_or_else(|| RegistryError::Malformed("the token server returned no token".into()))?;
-        Ok(Proof::Token(token.to_owned()))
+        Ok(RequestAuth::Bearer(token.to_owned()))
     }
 }
 
@@ -95,10 +100,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_are_understood() {
-        let token = |url: &str| Some(Challenge::Token(url.parse().unwrap()));
+    fn parses_challenges() {
+        let token = |url: &str| Some(AuthChallenge::Bearer(url.parse().unwrap()));
         for (header, challenge) in [
-            (r#"Basic realm="x""#, Some(Challenge::Password)),
+            (r#"Basic realm="x""#, Some(AuthChallenge::Basic)),
             (
                 r#"Bearer realm="https://a/t",service="s",scope="own""#,
                 token("https://a/t?service=s&scope=own"),
@@ -109,7 +114,7 @@ mod tests {
             ),
             ("Negotiate", None),
         ] {
-            assert_eq!(Challenge::parse(header, "own"), challenge, "{header}");
+            assert_eq!(AuthChallenge::parse(header, "own"), challenge, "{header}");
         }
     }
 }

@@ -1,25 +1,25 @@
 //! Pulls manifests and blobs. An interrupted blob download resumes at the byte where it stopped.
 
 use bytes::{Buf, Bytes};
-use container_image::{Blob, Digest, Manifest};
+use container_image::{Blob, Digest, ManifestOrIndex};
 use futures::Stream;
 use reqwest::header::{ACCEPT, RANGE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 
 use crate::client::Repository;
 use crate::error::RegistryError;
-use crate::http::{STALL_TIMEOUT, body, header, within};
+use crate::http::{BODY_IDLE_TIMEOUT, body, header, with_timeout};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
 /// A manifest or index as fetched from a registry, in raw and parsed form.
 #[derive(Debug, Clone)]
-pub struct Fetched {
+pub struct FetchedManifest {
     pub digest: Digest,
     /// The exact bytes that the registry sent.
     pub bytes: Vec<u8>,
-    pub manifest: Manifest,
+    pub manifest: ManifestOrIndex,
 }
 
 /// The state of a resumable blob download.
@@ -29,20 +29,20 @@ struct Download<'r> {
     /// Number of bytes delivered to the caller so far.
     offset: u64,
     /// The open response and the blob offset of its next byte.
-    answer: Option<(Response, u64)>,
+    response: Option<(Response, u64)>,
 }
 
 impl Repository {
     /// Fetches a manifest or index by tag or digest. When fetched by digest, the content is verified.
-    pub async fn manifest(&self, tag_or_digest: &str) -> Result<Fetched, RegistryError> {
+    pub async fn manifest(&self, tag_or_digest: &str) -> Result<FetchedManifest, RegistryError> {
         let path = format!("manifests/{tag_or_digest}");
-        let bytes = self.verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
-        Ok(Fetched { digest: Digest::of(&bytes), manifest: serde_json::from_slice(&bytes)?, bytes })
+        let bytes = self.fetch_verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
+        Ok(FetchedManifest { digest: Digest::of(&bytes), manifest: serde_json::from_slice(&bytes)?, bytes })
     }
 
     /// Fetches a small blob into memory and verifies its digest.
     pub async fn document(&self, digest: &Digest) -> Result<Vec<u8>, RegistryError> {
-        self.verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
+        self.fetch_verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
     }
 
     /// Streams a blob of any size. The caller must verify its digest.
@@ -50,11 +50,11 @@ impl Repository {
         &'r self,
         blob: &'r Blob,
     ) -> impl Stream<Item = Result<Bytes, RegistryError>> + Send + 'r {
-        let download = Download { repository: self, blob, offset: 0, answer: None };
+        let download = Download { repository: self, blob, offset: 0, response: None };
         futures::stream::try_unfold(download, Download::next)
     }
 
-    async fn verified(
+    async fn fetch_verified(
         &self,
         path: &str,
         accept: &str,
@@ -62,24 +62,23 @@ impl Repository {
     ) -> Result<Vec<u8>, RegistryError> {
         let url = self.url(path)?;
         let attempt = || async {
-            let answer =
+            let response =
                 self.registry.send(Method::GET, &url, |request| request.header(ACCEPT, accept)).await?;
-            if header(&answer, "content-type")
+            if header(&response, "content-type")
                 .is_some_and(|format| format.contains("distribution.manifest.v1+"))
             {
-                let why =
-                    "the image uses Docker's obsolete schema 1 format; convert it with `skopeo copy --format oci`";
+                let why = "the image uses Docker's obsolete schema 1 format; convert it with `skopeo copy --format oci`";
                 return Err(RegistryError::Malformed(why.into()));
             }
-            let promised = header(&answer, "docker-content-digest").and_then(|text| text.parse().ok());
-            let bytes = body(answer).await?;
+            let promised = header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
+            let bytes = body(response).await?;
             let actual = Digest::of(&bytes);
             match expected.cloned().or(promised) {
                 Some(expected) if expected != actual => Err(RegistryError::Mismatch { expected, actual }),
                 Some(_) | None => Ok(bytes),
             }
         };
-        self.registry.repeat(attempt).await
+        self.registry.with_retries(attempt).await
     }
 }
 
@@ -91,22 +90,22 @@ impl Download<'_> {
             match self.read().await {
                 Ok(chunk) if chunk.is_empty() => {}
                 Ok(chunk) => return Ok(Some((chunk, self))),
-                Err(error) => self.repository.registry.pause_after(error, &mut failures).await?,
+                Err(error) => self.repository.registry.back_off(error, &mut failures).await?,
             }
         }
         Ok(None)
     }
 
     async fn read(&mut self) -> Result<Bytes, RegistryError> {
-        let (mut answer, position) = match self.answer.take() {
+        let (mut response, position) = match self.response.take() {
             Some(open) => open,
             None => self.open().await?,
         };
         let ended = || {
-            RegistryError::Broken(format!("blob truncated after {position} of {} bytes", self.blob.size))
+            RegistryError::Interrupted(format!("blob truncated after {position} of {} bytes", self.blob.size))
         };
-        let mut chunk = within(STALL_TIMEOUT, answer.chunk()).await?.ok_or_else(ended)?;
-        self.answer = Some((answer, position + chunk.len() as u64));
+        let mut chunk = with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await?.ok_or_else(ended)?;
+        self.response = Some((response, position + chunk.len() as u64));
         // A registry without range support resends the blob from the start, so skip what was already
         // delivered.
         let known = usize::try_from(self.offset - position).unwrap_or(usize::MAX);
@@ -121,8 +120,8 @@ impl Download<'_> {
             0 => request,
             offset => request.header(RANGE, format!("bytes={offset}-")),
         };
-        let answer = self.repository.registry.send(Method::GET, &url, rest).await?;
-        let position = if answer.status() == StatusCode::PARTIAL_CONTENT { self.offset } else { 0 };
-        Ok((answer, position))
+        let response = self.repository.registry.send(Method::GET, &url, rest).await?;
+        let position = if response.status() == StatusCode::PARTIAL_CONTENT { self.offset } else { 0 };
+        Ok((response, position))
     }
 }

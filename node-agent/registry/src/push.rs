@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use container_image::{Blob, Manifest, OCI_MANIFEST};
+use container_image::{Blob, ManifestOrIndex, OCI_MANIFEST};
 use futures::{TryFutureExt, TryStreamExt};
 use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use reqwest::{Body, Method, RequestBuilder, Url};
@@ -12,11 +12,11 @@ use tokio_util::io::ReaderStream;
 
 use crate::client::Repository;
 use crate::error::RegistryError;
-use crate::http::{ANSWER_TIMEOUT, header};
+use crate::http::{RESPONSE_TIMEOUT, header};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum average upload rate. A slower upload times out.
-const SLOWEST_BYTES_PER_SECOND: u64 = 20_000;
+const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 20_000;
 
 impl Repository {
     /// Uploads a blob from a file, unless the registry already has it. `sent` is called with the number of
@@ -31,25 +31,26 @@ impl Repository {
             request
                 .header(CONTENT_TYPE, "application/octet-stream")
                 .header(CONTENT_LENGTH, blob.size)
-                .timeout(ANSWER_TIMEOUT + Duration::from_secs(blob.size / SLOWEST_BYTES_PER_SECOND))
+                .timeout(RESPONSE_TIMEOUT + Duration::from_secs(blob.size / MIN_UPLOAD_BYTES_PER_SECOND))
                 .body(content(file, sent.clone()))
         };
         let attempt = || async {
             if !self.has(blob).await? {
-                self.registry.send(Method::PUT, &self.begin_upload(blob).await?, &complete).await?;
+                self.registry.send(Method::PUT, &self.start_upload(blob).await?, &complete).await?;
             }
             sent(blob.size);
             Ok(())
         };
-        self.registry.repeat(attempt).await
+        self.registry.with_retries(attempt).await
     }
 
     /// Uploads a manifest under `tag`. Its blobs must already be in the registry.
     pub async fn push_manifest(&self, tag: &str, bytes: &[u8]) -> Result<(), RegistryError> {
-        let format = serde_json::from_slice::<Manifest>(bytes)?.media_type.unwrap_or(OCI_MANIFEST.into());
+        let format =
+            serde_json::from_slice::<ManifestOrIndex>(bytes)?.media_type.unwrap_or(OCI_MANIFEST.into());
         let url = self.url(&format!("manifests/{tag}"))?;
         let complete = |request: RequestBuilder| request.header(CONTENT_TYPE, &format).body(bytes.to_vec());
-        self.registry.repeat(|| self.registry.send(Method::PUT, &url, &complete)).await.map(drop)
+        self.registry.with_retries(|| self.registry.send(Method::PUT, &url, &complete)).await.map(drop)
     }
 
     async fn has(&self, blob: &Blob) -> Result<bool, RegistryError> {
@@ -64,15 +65,17 @@ impl Repository {
     }
 
     /// Starts an upload session and returns the URL to `PUT` the blob to.
-    async fn begin_upload(&self, blob: &Blob) -> Result<Url, RegistryError> {
+    async fn start_upload(&self, blob: &Blob) -> Result<Url, RegistryError> {
         let url = self.url("blobs/uploads/")?;
-        let answer =
+        let response =
             self.registry.send(Method::POST, &url, |request| request.header(CONTENT_LENGTH, 0)).await?;
-        let place = header(&answer, "location").and_then(|place| answer.url().join(place).ok());
-        let mut place =
-            place.ok_or_else(|| RegistryError::Malformed("the upload response has no valid Location header".into()))?;
-        place.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
-        Ok(place)
+        let upload_url =
+            header(&response, "location").and_then(|upload_url| response.url().join(upload_url).ok());
+        let mut upload_url = upload_url.ok_or_else(|| {
+            RegistryError::Malformed("the upload response has no valid Location header".into())
+        })?;
+        upload_url.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
+        Ok(upload_url)
     }
 }
 

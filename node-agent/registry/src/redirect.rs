@@ -4,17 +4,17 @@
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::{Client, Request, Response};
 
-const REDIRECTIONS_MAX: usize = 10;
+const MAX_REDIRECTS: usize = 10;
 
 /// Sends a request and follows redirects, permanently dropping the `Authorization` header once the origin
 /// changes. `http` must have its own redirect handling disabled.
 pub(crate) async fn follow(http: &Client, mut request: Request) -> reqwest::Result<Response> {
-    for _ in 0..REDIRECTIONS_MAX {
+    for _ in 0..MAX_REDIRECTS {
         let again = request.try_clone();
-        let answer = http.execute(request).await?;
-        let location = answer.headers().get(LOCATION).filter(|_| answer.status().is_redirection());
-        let next = location.and_then(|location| answer.url().join(location.to_str().ok()?).ok());
-        let Some((again, next)) = again.zip(next) else { return Ok(answer) };
+        let response = http.execute(request).await?;
+        let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+        let next = location.and_then(|location| response.url().join(location.to_str().ok()?).ok());
+        let Some((again, next)) = again.zip(next) else { return Ok(response) };
         request = again;
         if next.origin() != request.url().origin() {
             request.headers_mut().remove(AUTHORIZATION);
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_first_origin_sees_the_login() {
+    async fn credentials_stay_with_first_origin() {
         let [own, other] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [first, foreign] = [&own, &other].map(|one| format!("http://{}/", one.local_addr().unwrap()));
         let servers = std::thread::spawn(move || {

@@ -5,16 +5,16 @@ use std::time::{Duration, SystemTime};
 use crate::error::RegistryError;
 
 /// Delay before the first retry. Doubles with each further failure.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Longest `Retry-After` to wait for. If a registry asks for more, the error is returned to the user.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 
 /// Returns the delay before the next attempt, or `None` to stop retrying. `earlier` is the number of previous
 /// failures.
-pub(crate) fn pause(error: &RegistryError, earlier: u32) -> Option<Duration> {
-    let (repetitions, asked) = match error {
+pub(crate) fn delay(error: &RegistryError, earlier: u32) -> Option<Duration> {
+    let (max_retries, requested) = match error {
         RegistryError::Busy { wait, .. } => (5, wait.unwrap_or_default()),
-        RegistryError::Broken(_) => (3, Duration::ZERO),
+        RegistryError::Interrupted(_) => (3, Duration::ZERO),
         RegistryError::Unreachable(_) => (2, Duration::ZERO),
         RegistryError::Mismatch { .. } => (1, Duration::ZERO),
         RegistryError::Settings(_)
@@ -26,7 +26,8 @@ pub(crate) fn pause(error: &RegistryError, earlier: u32) -> Option<Duration> {
         | RegistryError::Malformed(_)
         | RegistryError::Unsigned(_) => return None,
     };
-    (earlier < repetitions && asked <= RETRY_AFTER_MAX).then(|| asked.max(FIRST_PAUSE * (1 << earlier)))
+    (earlier < max_retries && requested <= RETRY_AFTER_MAX)
+        .then(|| requested.max(INITIAL_RETRY_DELAY * (1 << earlier)))
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3).
@@ -40,9 +41,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_is_asked_again_no_sooner_than_it_wants() {
+    fn retry_delay_honors_retry_after() {
         let busy = |text| RegistryError::Busy {
-            words: String::new(),
+            message: String::new(),
             wait: retry_after(text, SystemTime::UNIX_EPOCH),
         };
         for (error, earlier, pause_ms) in [
@@ -51,10 +52,10 @@ mod tests {
             (busy("soon"), 2, Some(1_000)),
             (busy("21600"), 0, None),
             (busy("1"), 5, None),
-            (RegistryError::Broken(String::new()), 0, Some(250)),
+            (RegistryError::Interrupted(String::new()), 0, Some(250)),
             (RegistryError::Denied(String::new()), 0, None),
         ] {
-            assert_eq!(pause(&error, earlier), pause_ms.map(Duration::from_millis), "{error}");
+            assert_eq!(delay(&error, earlier), pause_ms.map(Duration::from_millis), "{error}");
         }
     }
 }

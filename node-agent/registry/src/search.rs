@@ -4,33 +4,33 @@ use reqwest::{Method, Url};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::client::{DOCKER_HUB, Registry, Repository};
+use crate::client::{DOCKER_HUB, RegistryClient, Repository};
 use crate::error::RegistryError;
 use crate::http::{body, header};
 
 /// Maximum number of pages read from a paginated list.
 const PAGES_MAX: usize = 200;
 /// Maximum number of similar tags to suggest.
-const CLOSE_TAGS: usize = 5;
+const MAX_SIMILAR_TAGS: usize = 5;
 
 /// A repository returned by a registry search.
 #[derive(Debug, Default, Deserialize)]
-pub struct Found {
+pub struct SearchResult {
     /// The repository's name, without the registry's host.
     pub name: String,
     pub description: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Results {
-    results: Vec<Found>,
+struct SearchResponse {
+    results: Vec<SearchResult>,
 }
 
-impl Registry {
+impl RegistryClient {
     /// Finds repositories through the registry's search API. Falls back to filtering the registry's catalog
     /// if it has no search API.
-    pub async fn search(&self, term: &str) -> Result<Vec<Found>, RegistryError> {
-        let searched = self.ask_search(term).await;
+    pub async fn search(&self, term: &str) -> Result<Vec<SearchResult>, RegistryError> {
+        let searched = self.query_search_api(term).await;
         if searched.is_ok() || self.host() == DOCKER_HUB {
             return searched;
         }
@@ -38,24 +38,25 @@ impl Registry {
         Ok(names
             .into_iter()
             .filter(|name| name.contains(term))
-            .map(|name| Found { name, description: None })
+            .map(|name| SearchResult { name, description: None })
             .collect())
     }
 
-    async fn ask_search(&self, term: &str) -> Result<Vec<Found>, RegistryError> {
+    async fn query_search_api(&self, term: &str) -> Result<Vec<SearchResult>, RegistryError> {
         let host = if self.host() == DOCKER_HUB { "//index.docker.io" } else { "" };
         let mut url = self.url(&format!("{host}/v1/search"))?;
         url.query_pairs_mut().append_pair("q", term).append_pair("n", "25");
-        Ok(serde_json::from_slice::<Results>(&self.read(url).await?)?.results)
+        Ok(serde_json::from_slice::<SearchResponse>(&self.read(url).await?)?.results)
     }
 
     /// Reads all pages of a list of names.
     async fn list(&self, mut url: Url, key: &str) -> Result<Vec<String>, RegistryError> {
         let mut names = Vec::new();
         for _ in 0..PAGES_MAX {
-            let answer = self.repeat(|| self.send(Method::GET, &url, |request| request)).await?;
-            let next = header(&answer, "link").and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
-            let page: Value = serde_json::from_slice(&body(answer).await?)?;
+            let response = self.with_retries(|| self.send(Method::GET, &url, |request| request)).await?;
+            let next =
+                header(&response, "link").and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
+            let page: Value = serde_json::from_slice(&body(response).await?)?;
             names.extend(
                 page[key].as_array().into_iter().flatten().filter_map(Value::as_str).map(String::from),
             );
@@ -77,18 +78,18 @@ impl Repository {
 }
 
 /// Returns the few tags most similar to `wanted`, as suggestions for a tag that doesn't exist.
-pub fn close_tags(wanted: &str, mut tags: Vec<String>) -> Vec<String> {
+pub fn similar_tags(wanted: &str, mut tags: Vec<String>) -> Vec<String> {
     tags.sort_by_cached_key(|tag| (!tag.starts_with(wanted), strsim::osa_distance(wanted, tag)));
-    tags.truncate(CLOSE_TAGS);
+    tags.truncate(MAX_SIMILAR_TAGS);
     tags
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_closest_tags_come_first() {
+    fn most_similar_tags_come_first() {
         let tags = ["6", "7.2", "7.2-alpine", "7.4.1", "bookworm", "latest"].map(String::from).to_vec();
-        assert_eq!(super::close_tags("7.4", tags.clone())[..2], ["7.4.1", "7.2"]);
-        assert_eq!(super::close_tags("lastest", tags)[0], "latest");
+        assert_eq!(super::similar_tags("7.4", tags.clone())[..2], ["7.4.1", "7.2"]);
+        assert_eq!(super::similar_tags("lastest", tags)[0], "latest");
     }
 }

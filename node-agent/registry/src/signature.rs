@@ -11,7 +11,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use container_image::{Descriptor, Digest, Manifest};
+use container_image::{Descriptor, Digest, ManifestOrIndex};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{SubjectPublicKeyInfoDer, alg_id};
@@ -31,11 +31,11 @@ const REFERRERS_MAX: usize = 100;
 
 /// A set of trusted public keys. An image must be signed by at least one of them.
 #[derive(Debug)]
-pub struct Keys(Vec<UnparsedPublicKey<Vec<u8>>>);
+pub struct TrustedKeys(Vec<UnparsedPublicKey<Vec<u8>>>);
 
-impl Keys {
+impl TrustedKeys {
     /// Parses one or more PEM public keys, as created by `cosign generate-key-pair`.
-    pub fn from_pem(pem: &str) -> Result<Keys, RegistryError> {
+    pub fn from_pem(pem: &str) -> Result<TrustedKeys, RegistryError> {
         // The DER bytes that precede the curve point in a P-256 SubjectPublicKeyInfo (RFC 5480).
         let prefix = [&[0x30, 0x59, 0x30, 0x13], alg_id::ECDSA_P256.as_ref(), &[0x03, 0x42, 0x00]].concat();
         let keys = SubjectPublicKeyInfoDer::pem_slice_iter(pem.as_bytes()).map(|key| {
@@ -45,30 +45,31 @@ impl Keys {
             ))
         });
         let keys = keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty());
-        let why = "invalid signature key: expected an ECDSA P-256 public key in PEM format, such as cosign.pub";
-        keys.map(Keys).ok_or_else(|| RegistryError::Settings(why.into()))
+        let why =
+            "invalid signature key: expected an ECDSA P-256 public key in PEM format, such as cosign.pub";
+        keys.map(TrustedKeys).ok_or_else(|| RegistryError::Settings(why.into()))
     }
 
-    fn have_signed(&self, message: &[u8], signature_base64: &str) -> bool {
+    fn verify_signature(&self, message: &[u8], signature_base64: &str) -> bool {
         let signature = BASE64_STANDARD.decode(signature_base64).unwrap_or_default();
         self.0.iter().any(|key| key.verify(message, &signature).is_ok())
     }
 
-    fn approve_by_document(&self, image: &Digest, document: &[u8], signature: &str) -> bool {
+    fn verify_simple_signing(&self, image: &Digest, document: &[u8], signature: &str) -> bool {
         let critical = &json(document)["critical"];
-        self.have_signed(document, signature)
+        self.verify_signature(document, signature)
             && critical["type"] == "cosign container image signature"
             && critical["image"]["docker-manifest-digest"] == image.to_string().as_str()
     }
 
-    fn approve_by_bundle(&self, image: &Digest, bundle: &[u8]) -> bool {
+    fn verify_bundle(&self, image: &Digest, bundle: &[u8]) -> bool {
         let envelope = &json(bundle)["dsseEnvelope"];
         let payload =
             BASE64_STANDARD.decode(envelope["payload"].as_str().unwrap_or_default()).unwrap_or_default();
         let head = format!("DSSEv1 {} {STATEMENT_TYPE} {} ", STATEMENT_TYPE.len(), payload.len());
         let (message, statement) = ([head.as_bytes(), &payload].concat(), json(&payload));
         let mut signatures = items(&envelope["signatures"]).filter_map(|signature| signature["sig"].as_str());
-        signatures.any(|signature| self.have_signed(&message, signature))
+        signatures.any(|signature| self.verify_signature(&message, signature))
             && statement["predicateType"] == SIGNING_PREDICATE
             && items(&statement["subject"]).any(|subject| subject["digest"]["sha256"] == image.hex())
     }
@@ -77,14 +78,14 @@ impl Keys {
 impl Repository {
     /// Verifies that a trusted key has signed at least one of `digests`, which are those of an image's index
     /// and manifest.
-    pub async fn verify(&self, digests: &[Digest], keys: &Keys) -> Result<(), RegistryError> {
+    pub async fn verify(&self, digests: &[Digest], keys: &TrustedKeys) -> Result<(), RegistryError> {
         let mut others = 0;
         for digest in digests {
             for signature in self.signatures(digest).await? {
                 let content = self.document(&signature.digest).await?;
-                let approved = match annotated(&signature) {
-                    Some(signature) => keys.approve_by_document(digest, &content, signature),
-                    None => keys.approve_by_bundle(digest, &content),
+                let approved = match signature_annotation(&signature) {
+                    Some(signature) => keys.verify_simple_signing(digest, &content, signature),
+                    None => keys.verify_bundle(digest, &content),
                 };
                 if approved {
                     return Ok(());
@@ -105,21 +106,21 @@ impl Repository {
         for name in names {
             blobs.extend(self.find(&name).await?.and_then(|manifest| manifest.layers).unwrap_or_default());
         }
-        blobs.retain(|blob| annotated(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE));
+        blobs.retain(|blob| signature_annotation(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE));
         blobs.sort_by_key(|blob| blob.size);
         Ok(blobs)
     }
 
     /// Fetches the index of a manifest's referrers. Falls back to the tag schema for a registry without the
     /// referrers API.
-    async fn referrers(&self, digest: &Digest) -> Result<Option<Manifest>, RegistryError> {
+    async fn referrers(&self, digest: &Digest) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.registry.read(self.url(&format!("referrers/{digest}"))?).await {
             Ok(index) => Ok(serde_json::from_slice(&index).ok()),
             Err(_) => self.find(&format!("sha256-{}", digest.hex())).await,
         }
     }
 
-    async fn find(&self, tag_or_digest: &str) -> Result<Option<Manifest>, RegistryError> {
+    async fn find(&self, tag_or_digest: &str) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.manifest(tag_or_digest).await {
             Err(RegistryError::NotFound(_)) => Ok(None),
             fetched => Ok(Some(fetched?.manifest)),
@@ -127,7 +128,7 @@ impl Repository {
     }
 }
 
-fn annotated(blob: &Descriptor) -> Option<&String> {
+fn signature_annotation(blob: &Descriptor) -> Option<&String> {
     blob.annotations.as_ref()?.get(SIGNATURE_ANNOTATION)
 }
 
@@ -153,7 +154,7 @@ mod tests {
     const IMAGE: &str = "sha256:b72966823904cd17daa7d0eeccaa548dca089a27d46dae0b7a62f7aea02258bf";
 
     #[test]
-    fn a_signature_counts_only_for_its_key_and_its_image() {
+    fn signature_is_bound_to_key_and_image() {
         let (image, other_image) = (IMAGE.parse().unwrap(), Digest::of(b"other"));
         let both = [OTHER_KEY, KEY].concat();
         for (pem, image, approved) in [
@@ -162,10 +163,10 @@ mod tests {
             (OTHER_KEY, &image, false),
             (KEY, &other_image, false),
         ] {
-            let keys = Keys::from_pem(pem).unwrap();
-            assert_eq!(keys.approve_by_document(image, DOCUMENT, SIGNATURE), approved);
-            assert_eq!(keys.approve_by_bundle(image, BUNDLE), approved);
+            let keys = TrustedKeys::from_pem(pem).unwrap();
+            assert_eq!(keys.verify_simple_signing(image, DOCUMENT, SIGNATURE), approved);
+            assert_eq!(keys.verify_bundle(image, BUNDLE), approved);
         }
-        assert!(Keys::from_pem("no key").is_err());
+        assert!(TrustedKeys::from_pem("no key").is_err());
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryErro
     }
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = rustls::crypto::ring::default_provider();
-    let trust = Trust { roots, own, algorithms: provider.signature_verification_algorithms };
+    let trust = RegistryCertVerifier { roots, own, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| RegistryError::Settings(error.to_string()))?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(trust)).with_no_client_auth())
@@ -34,13 +34,13 @@ pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryErro
 /// certificate from `openssl req -x509`, which rustls rejects as a server certificate. This verifier accepts
 /// it if the user supplied exactly that certificate.
 #[derive(Debug)]
-struct Trust {
+struct RegistryCertVerifier {
     roots: RootCertStore,
     own: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for RegistryCertVerifier {
     fn verify_server_cert(
         &self,
         server: &CertificateDer<'_>,

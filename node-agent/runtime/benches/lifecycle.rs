@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use container_runtime::{
-    Bundle, CgroupRoot, Event, IdMap, InstanceId, LogLimits, Overrides, Runtime, build_spec, dispatch,
+    Bundle, CgroupRoot, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides, build_spec, dispatch,
 };
 use oci_spec::image::ImageConfiguration;
 
@@ -32,7 +32,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// Durations of each lifecycle step across all rounds.
 #[derive(Default)]
-struct Times {
+struct StepDurations {
     create: Vec<Duration>,
     start: Vec<Duration>,
     end: Vec<Duration>,
@@ -43,24 +43,24 @@ struct Times {
 
 fn measure() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let image = make_image(&dir.path().join("image"))?;
+    let image = create_image(&dir.path().join("image"))?;
     let cgroups = CgroupRoot::discover(Path::new(&format!("dray-bench-{}", std::process::id())))?;
     cgroups.ensure()?;
     // As on a node, where /run is a tmpfs.
     let run_dir = tempfile::tempdir_in("/dev/shm")?;
     let runtime = Runtime::new(dir.path().join("containers"), run_dir.path())?;
-    let mut times = Times::default();
+    let mut times = StepDurations::default();
     for round in 0..ROUNDS {
         run(&runtime, &bundle(&runtime, &cgroups, &image, round)?, &mut times)?;
     }
     report(&mut times);
-    weigh_shim(&runtime, &bundle(&runtime, &cgroups, &image, ROUNDS)?)?;
+    report_shim_memory(&runtime, &bundle(&runtime, &cgroups, &image, ROUNDS)?)?;
     Ok(cgroups.cgroup().remove()?)
 }
 
 fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -> Result<Bundle> {
     let instance = InstanceId::new(format!("bench-0@{round}"))?;
-    let overrides = Overrides { args: Some(vec!["true".into()]), ..Overrides::default() };
+    let overrides = SpecOverrides { args: Some(vec!["true".into()]), ..SpecOverrides::default() };
     Ok(Bundle {
         spec: build_spec(&ImageConfiguration::default(), &overrides)?,
         user: None,
@@ -70,28 +70,28 @@ fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -
         cgroup: cgroups.instance(&instance),
         link: None,
         secret_env: None,
-        role: container_runtime::Role::Alone,
+        role: container_runtime::ContainerRole::Standalone,
         logs: LogLimits::default(),
         files: Vec::new(),
         instance,
     })
 }
 
-fn run(runtime: &Runtime, bundle: &Bundle, times: &mut Times) -> Result<()> {
+fn run(runtime: &Runtime, bundle: &Bundle, times: &mut StepDurations) -> Result<()> {
     let begun = Instant::now();
     let container = runtime.create(bundle)?;
     let created = Instant::now();
     let mut events = container.events()?;
     container.start()?;
     let started = Instant::now();
-    while !matches!(events.next()?.ok_or("shim exited unexpectedly")?, Event::Exited { .. }) {}
+    while !matches!(events.next()?.ok_or("shim exited unexpectedly")?, ShimEvent::Exited { .. }) {}
     let ended = Instant::now();
     runtime.delete(&bundle.instance)?;
     times.add([begun, created, started, ended, Instant::now()]);
     Ok(())
 }
 
-impl Times {
+impl StepDurations {
     fn add(&mut self, [begun, created, started, ended, deleted]: [Instant; 5]) {
         self.create.push(created - begun);
         self.start.push(started - created);
@@ -101,7 +101,7 @@ impl Times {
     }
 }
 
-fn report(times: &mut Times) {
+fn report(times: &mut StepDurations) {
     let mut line = String::new();
     let steps: [(&str, &mut Vec<Duration>); 5] = [
         ("create", &mut times.create),
@@ -122,7 +122,7 @@ fn median(values: &mut [Duration]) -> Duration {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-fn weigh_shim(runtime: &Runtime, bundle: &Bundle) -> Result<()> {
+fn report_shim_memory(runtime: &Runtime, bundle: &Bundle) -> Result<()> {
     let container = runtime.create(bundle)?;
     let shim = container.status()?.shim.pid;
     let rollup = fs::read_to_string(format!("/proc/{shim}/smaps_rollup"))?;
@@ -135,7 +135,7 @@ fn weigh_shim(runtime: &Runtime, bundle: &Bundle) -> Result<()> {
     Ok(())
 }
 
-fn make_image(image: &Path) -> Result<PathBuf> {
+fn create_image(image: &Path) -> Result<PathBuf> {
     for dir in ["bin", "etc", "proc", "sys", "dev"] {
         fs::create_dir_all(image.join(dir))?;
     }

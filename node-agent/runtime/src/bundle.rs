@@ -7,7 +7,7 @@ use crate::id::InstanceId;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use container_checkpoint::Shares;
+use container_checkpoint::SharedNamespaces;
 use oci_spec::runtime::Spec;
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ impl IdMap {
     pub const HIGH_MAX: usize = 32;
     /// The first of the container IDs whose host IDs are reassigned to high IDs. Neither Debian nor systemd
     /// allocates these.
-    const DISPLACED: u32 = 61_100;
+    const FIRST_DISPLACED_ID: u32 = 61_100;
 
     /// Creates the default mapping of 65536 IDs starting at host ID `base`.
     #[must_use]
@@ -62,11 +62,11 @@ impl IdMap {
     /// Returns the `uid_map` lines (user_namespaces(7)) as `[container ID, host ID, count]`.
     #[must_use]
     pub fn extents(&self) -> Vec<[u32; 3]> {
-        let high = self.high.iter().take_while(|id| **id != 0).zip(Self::DISPLACED..);
+        let high = self.high.iter().take_while(|id| **id != 0).zip(Self::FIRST_DISPLACED_ID..);
         let Some(rest) = high.clone().last().map(|(_, place)| place + 1) else {
             return vec![[0, self.base, self.size]];
         };
-        let low = [[0, self.base, Self::DISPLACED], [rest, self.base + rest, self.size - rest]];
+        let low = [[0, self.base, Self::FIRST_DISPLACED_ID], [rest, self.base + rest, self.size - rest]];
         low.into_iter().chain(high.map(|(id, place)| [*id, self.base + place, 1])).collect()
     }
 }
@@ -112,29 +112,29 @@ pub enum SeedContent {
 /// The role of a container within its task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Role {
+pub enum ContainerRole {
     /// The only container of its task.
     #[default]
-    Alone,
+    Standalone,
     /// The main container, whose namespaces the others join. Its executable is resolved only at start,
     /// because an init container may provide it.
     Main,
     /// A sidecar or init container that joins namespaces of the main container, which must already exist.
-    Companion {
+    Secondary {
         main: InstanceId,
         /// The namespaces shared with the main container.
-        shares: Shares,
+        shares: SharedNamespaces,
     },
 }
 
-impl Role {
+impl ContainerRole {
     /// Returns the namespaces that a secondary container shares with the main container, or `None` for other
     /// roles.
     #[must_use]
-    pub fn shares(&self) -> Option<Shares> {
+    pub fn shares(&self) -> Option<SharedNamespaces> {
         match self {
-            Self::Alone | Self::Main => None,
-            Self::Companion { shares, .. } => Some(*shares),
+            Self::Standalone | Self::Main => None,
+            Self::Secondary { shares, .. } => Some(*shares),
         }
     }
 }
@@ -158,7 +158,7 @@ pub struct Bundle {
     pub writable_dir: PathBuf,
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
-    pub role: Role,
+    pub role: ContainerRole,
     pub logs: LogLimits,
     /// Files to write before the first start.
     pub files: Vec<SeedFile>,
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn high_ids_take_places_within_the_range() {
+    fn high_ids_map_into_host_range() {
         let extents = |ids: &[u32]| IdMap::at(100_000).with_high(ids.iter().copied()).extents();
         assert_eq!(extents(&[0, 65_535, u32::MAX]), [[0, 100_000, 65_536]]);
         assert_eq!(
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_id_is_one_plain_path_component() {
+    fn instance_id_is_single_path_component() {
         for good in ["redis-0@3", "a", "web.v2-11@1"] {
             assert_eq!(InstanceId::new(good).expect("valid").as_str(), good);
         }

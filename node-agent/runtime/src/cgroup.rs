@@ -7,7 +7,7 @@
 //!
 //! Limits and usage go through the `cgroups-rs` crate. Creating, joining and freezing a cgroup do not,
 //! because that crate discovers hierarchies on its own, moves processes between cgroups (which is slow, see
-//! [`Entry`]), and does not wait for a freeze to complete.
+//! [`CgroupJoiner`]), and does not wait for a freeze to complete.
 
 mod control;
 mod devices;
@@ -27,11 +27,11 @@ use cgroups_rs::pid::PidController;
 use serde::{Deserialize, Serialize};
 
 pub use control::CgroupError;
-pub(crate) use control::Entry;
+pub(crate) use control::CgroupJoiner;
 pub use io_limits::IoRates;
 pub use layout::{CgroupRoot, LayoutError};
-pub use limits::{CpuClass, CpuQuota, Limits};
-pub use usage::{Io, Pressure, Usage};
+pub use limits::{CgroupLimits, CpuClass, CpuQuota};
+pub use usage::{CgroupUsage, IoUsage, Pressure};
 
 /// A cgroup controller that the runtime uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub enum Controller {
 /// The cgroup API version of a hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Version {
+pub enum CgroupVersion {
     /// One hierarchy per controller.
     V1,
     /// The unified hierarchy.
@@ -66,7 +66,7 @@ pub enum Version {
 /// A cgroup's directory in one mounted hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hierarchy {
-    pub version: Version,
+    pub version: CgroupVersion,
     /// The controllers that the runtime uses in this hierarchy.
     pub controllers: Vec<Controller>,
     /// Where the hierarchy's root is mounted.
@@ -78,21 +78,21 @@ pub struct Hierarchy {
 /// Accessors for `cgroups-rs` controllers, each bound to this hierarchy's directory.
 impl Hierarchy {
     fn cpu(&self) -> CpuController {
-        CpuController::new(self.dir.clone(), self.version == Version::V2)
+        CpuController::new(self.dir.clone(), self.version == CgroupVersion::V2)
     }
 
     fn memory(&self) -> MemController {
-        MemController::new(self.dir.clone(), self.version == Version::V2)
+        MemController::new(self.dir.clone(), self.version == CgroupVersion::V2)
     }
 
     fn pids(&self) -> PidController {
-        PidController::new(self.dir.clone(), self.version == Version::V2)
+        PidController::new(self.dir.clone(), self.version == CgroupVersion::V2)
     }
 
     /// Returns the cgroup's anonymous memory, which cannot be reclaimed without killing processes, if the
     /// kernel reports it.
     fn anonymous_bytes(&self) -> Option<u64> {
-        let field = if self.version == Version::V1 { "total_rss" } else { "anon" };
+        let field = if self.version == CgroupVersion::V1 { "total_rss" } else { "anon" };
         let stat = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
         let mut fields = stat.lines().filter_map(|line| line.split_once(' '));
         fields.find(|(name, _)| *name == field)?.1.parse().ok()
@@ -100,7 +100,7 @@ impl Hierarchy {
 
     /// Converts a `cgroups-rs` error to a [`CgroupError`]. Write errors name the file. For read errors only
     /// the directory is known.
-    fn failed(&self) -> impl Fn(cgroups_rs::error::Error) -> CgroupError + '_ {
+    fn error_mapper(&self) -> impl Fn(cgroups_rs::error::Error) -> CgroupError + '_ {
         |error| match error.kind() {
             ErrorKind::WriteFailed(file, _value) => {
                 CgroupError::Write { path: self.dir.join(file), cause: system_error(&error) }
@@ -144,11 +144,11 @@ impl Cgroup {
     /// Returns the v2 hierarchy if it is the only one.
     pub(crate) fn unified(&self) -> Option<&Hierarchy> {
         match self.hierarchies.as_slice() {
-            [only] if only.version == Version::V2 => Some(only),
+            [only] if only.version == CgroupVersion::V2 => Some(only),
             _several => None,
         }
     }
 }
 
 /// Default limit on a container's processes and threads.
-pub(crate) const PIDS: u64 = 4096;
+pub(crate) const DEFAULT_PIDS_LIMIT: u64 = 4096;

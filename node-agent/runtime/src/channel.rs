@@ -50,10 +50,10 @@ impl Channel {
 
     /// Connects to the shim in `run_dir`, waiting at most `patience` if the shim is not accepting
     /// connections.
-    pub(crate) fn connect(run_dir: &Path, patience: Duration) -> io::Result<Self> {
+    pub(crate) fn connect(run_dir: &Path, timeout: Duration) -> io::Result<Self> {
         let fd = new_socket(SockFlag::SOCK_CLOEXEC)?;
         // The send timeout also applies to connect (socket(7)).
-        setsockopt(&fd, sockopt::SendTimeout, &time_value(patience))?;
+        setsockopt(&fd, sockopt::SendTimeout, &time_value(timeout))?;
         with_address(run_dir, |address| connect(fd.as_raw_fd(), address))?;
         Ok(Self { fd })
     }
@@ -83,12 +83,12 @@ impl Channel {
 
     /// Blocks until the next message arrives and returns its length, or 0 at end of stream.
     fn next_length(&self) -> io::Result<usize> {
-        let look = || recv(self.fd.as_raw_fd(), &mut [], MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC);
-        let length = match look() {
+        let peek = || recv(self.fd.as_raw_fd(), &mut [], MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC);
+        let length = match peek() {
             // Reported once if the peer closed with unread data. Messages that it sent earlier are still
             // readable.
-            Err(Errno::ECONNRESET) => look()?,
-            looked => looked?,
+            Err(Errno::ECONNRESET) => peek()?,
+            peeked => peeked?,
         };
         if length > MESSAGE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(length) }
     }

@@ -22,36 +22,34 @@ use thiserror::Error;
 
 use crate::channel;
 use crate::id::InstanceId;
-use crate::program::{Program, ProgramError};
-use crate::protocol::{Request, RestoreOrder};
-use crate::state::{State, StateError, read_state};
+use crate::protocol::{RestoreParams, ShimRequest};
+use crate::shim_binary::{ShimBinary, ShimBinaryError};
+use crate::state::{ShimState, StateError, read_state};
 use dray_linux::file::replace_file;
 
 pub use container::{Attachment, Container};
 pub use delete::DeleteError;
-pub use events::Events;
+pub use events::ContainerEvents;
 
 /// The file in an instance's directory that receives the shim's stderr.
 const SHIM_LOG: &str = "shim.log";
 
-/// Maximum number of bytes that [`Runtime::last_words`] returns from the end of the shim's log.
-const LAST_WORDS_BYTES: usize = 2048;
+/// Maximum number of bytes that [`Runtime::shim_log_tail`] returns from the end of the shim's log.
+const SHIM_LOG_TAIL_BYTES: usize = 2048;
 
 /// Manages the containers of one node.
 #[derive(Debug)]
 pub struct Runtime {
     containers_dir: PathBuf,
     run_dir: PathBuf,
-    program: Program,
+    shim_binary: ShimBinary,
 }
 
 /// An error from creating a container.
 #[derive(Debug, Error)]
 pub enum CreateError {
     #[error("container {instance} already exists")]
-    Exists {
-        instance: InstanceId,
-    },
+    Exists { instance: InstanceId },
     #[error("failed to create {path}")]
     Path {
         path: PathBuf,
@@ -69,9 +67,9 @@ pub enum CreateError {
 #[derive(Debug)]
 pub enum Adopted {
     /// The shim is running and reported this state.
-    Live(Container, Box<State>),
+    Live(Container, Box<ShimState>),
     /// The shim and all container processes have exited. Holds the last persisted state, if any.
-    Dead(Option<Box<State>>),
+    Dead(Option<Box<ShimState>>),
 }
 
 /// An error from adopting a container, whose state is therefore unknown.
@@ -92,19 +90,19 @@ impl Runtime {
     pub fn new(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
-    ) -> Result<Self, ProgramError> {
-        Self::with_program(containers_dir, run_dir, Path::new("/proc/self/exe"))
+    ) -> Result<Self, ShimBinaryError> {
+        Self::with_shim_binary(containers_dir, run_dir, Path::new("/proc/self/exe"))
     }
 
     /// Like [`Runtime::new`], but shims run the given binary, whose `main` must call [`crate::dispatch`]
     /// first.
-    pub fn with_program(
+    pub fn with_shim_binary(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
-        program: &Path,
-    ) -> Result<Self, ProgramError> {
-        let program = Program::open(program)?;
-        Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), program })
+        shim_binary: &Path,
+    ) -> Result<Self, ShimBinaryError> {
+        let shim_binary = ShimBinary::open(shim_binary)?;
+        Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), shim_binary })
     }
 
     /// The instance's persistent directory, which survives a reboot.
@@ -142,14 +140,14 @@ impl Runtime {
     /// Fails if the instance already exists or a setup step fails. [`CreateError::Request`] with
     /// [`crate::Refusal::Program`] means that the workload or its image is at fault.
     pub fn create(&self, bundle: &Bundle) -> Result<Container, CreateError> {
-        self.launch(bundle, &Request::Create)
+        self.launch(bundle, &ShimRequest::Create)
     }
 
     /// Prepares a restore: creates the cgroup and mounts and starts a waiting CRIU, but no container process.
     /// The caller then provides the CRIU images, the upper directory and the tmpfs contents
     /// ([`State::externals`]), and calls [`Container::restore`].
-    pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreOrder) -> Result<Container, CreateError> {
-        self.launch(bundle, &Request::Prepare(order.clone()))
+    pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreParams) -> Result<Container, CreateError> {
+        self.launch(bundle, &ShimRequest::Prepare(order.clone()))
     }
 
     /// Reconnects to an existing container, which a previous agent process may have created.
@@ -167,22 +165,22 @@ impl Runtime {
     }
 
     /// Reads an instance's last persisted state, whether or not its shim is alive. `None` if there is none.
-    pub fn last_state(&self, instance: &InstanceId) -> Result<Option<State>, StateError> {
+    pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, StateError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
     /// Returns the tail of the shim's error log, to help explain why the shim exited. `None` if the log is
     /// empty.
     #[must_use]
-    pub fn last_words(&self, instance: &InstanceId) -> Option<String> {
-        let said = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
-        let end = &said[said.len().saturating_sub(LAST_WORDS_BYTES)..];
-        Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|words| !words.is_empty())
+    pub fn shim_log_tail(&self, instance: &InstanceId) -> Option<String> {
+        let log = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
+        let end = &log[log.len().saturating_sub(SHIM_LOG_TAIL_BYTES)..];
+        Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|text| !text.is_empty())
     }
 
     /// The binary to re-exec for shims and helpers.
-    pub(crate) fn program(&self) -> &Program {
-        &self.program
+    pub(crate) fn shim_binary(&self) -> &ShimBinary {
+        &self.shim_binary
     }
 
     /// Returns the user namespace mapping of a created or prepared container.
@@ -191,18 +189,18 @@ impl Runtime {
         read_bundle(&self.instance_dir(instance))?.idmap
     }
 
-    fn launch(&self, bundle: &Bundle, request: &Request) -> Result<Container, CreateError> {
+    fn launch(&self, bundle: &Bundle, request: &ShimRequest) -> Result<Container, CreateError> {
         let (dir, run_dir) = (self.instance_dir(&bundle.instance), self.instance_run_dir(&bundle.instance));
         if dir.join(SPEC_FILE).exists() {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
         }
-        make_dir(&dir, 0o700)?;
+        create_dir(&dir, 0o700)?;
         // A restored init is unprivileged on the host, and must be able to reach the mounts staged under this
         // directory.
-        make_dir(&run_dir, 0o711)?;
-        let listener = channel::listen_in(&run_dir).map_err(at(&run_dir))?;
-        let spec = serde_json::to_vec(bundle).map_err(|cause| at(&dir)(cause.into()))?;
-        replace_file(&dir.join(SPEC_FILE), &spec).map_err(at(&dir))?;
+        create_dir(&run_dir, 0o711)?;
+        let listener = channel::listen_in(&run_dir).map_err(path_error(&run_dir))?;
+        let spec = serde_json::to_vec(bundle).map_err(|cause| path_error(&dir)(cause.into()))?;
+        replace_file(&dir.join(SPEC_FILE), &spec).map_err(path_error(&dir))?;
         self.spawn_shim(&dir, &run_dir, listener)?;
         let container = Container::new(bundle.instance.clone(), &dir, &run_dir);
         container.request(request)?;
@@ -213,8 +211,8 @@ impl Runtime {
     /// ready.
     fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), CreateError> {
         let log = dir.join(SHIM_LOG);
-        let stderr = File::create(&log).map_err(at(&log))?;
-        let child = Command::new(format!("/proc/self/fd/{}", self.program.as_raw_fd()))
+        let stderr = File::create(&log).map_err(path_error(&log))?;
+        let child = Command::new(format!("/proc/self/fd/{}", self.shim_binary.as_raw_fd()))
             .arg("shim")
             .arg("--instance-dir")
             .arg(dir)
@@ -231,11 +229,11 @@ impl Runtime {
     }
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> CreateError {
+fn path_error(path: &Path) -> impl FnOnce(io::Error) -> CreateError {
     let path = path.to_owned();
     move |cause| CreateError::Path { path, cause }
 }
 
-fn make_dir(dir: &Path, mode: u32) -> Result<(), CreateError> {
-    fs::DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(at(dir))
+fn create_dir(dir: &Path, mode: u32) -> Result<(), CreateError> {
+    fs::DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(path_error(dir))
 }

@@ -16,7 +16,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use caps::{CapSet, Capability};
-use container_archive::{Destination, Written, pack, unpack};
+use container_archive::{Destination, WritableLayer, pack, unpack};
 use container_checkpoint::chain;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_no_new_privs};
@@ -27,17 +27,17 @@ use crate::bundle::{Bundle, read_bundle};
 use crate::client::Runtime;
 use crate::id::InstanceId;
 use crate::namespaces::IdmapNamespace;
-use crate::pidfd::Process;
+use crate::pidfd::ProcessHandle;
 use crate::rootfs;
-use crate::state::{ProcessId, State};
+use crate::state::{ProcessId, ShimState};
 use crate::sys::exit_now;
 
 /// The capabilities that the helper keeps in the container's user namespace.
-const CAPABILITIES: [Capability; 4] =
+const HELPER_CAPABILITIES: [Capability; 4] =
     [Capability::CAP_CHOWN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_FSETID];
 
 /// Maximum number of skipped files that the copy helper reports by name.
-const NAMED_MAX: usize = 20;
+const SKIPPED_NAMES_MAX: usize = 20;
 
 /// A request to copy files into or out of a container. Relative paths start at the container's root.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub enum CopyRequest {
 
 /// The copy helper's input, passed as a JSON argument.
 #[derive(Debug, Serialize, Deserialize)]
-struct Job {
+struct CopyJob {
     instance_dir: PathBuf,
     /// The container's init process, or `None` if the container has exited.
     init: Option<ProcessId>,
@@ -76,22 +76,22 @@ impl Runtime {
     ///
     /// # Errors
     /// Fails if a path is not valid UTF-8.
-    pub fn copy_command(&self, state: &State, request: CopyRequest) -> io::Result<Command> {
+    pub fn copy_command(&self, state: &ShimState, request: CopyRequest) -> io::Result<Command> {
         let init = state.init.filter(|_| state.exit.is_none());
-        let job = Job { instance_dir: self.instance_dir(&state.instance), init, request };
-        let mut command = Command::new(format!("/proc/self/fd/{}", self.program().as_raw_fd()));
+        let job = CopyJob { instance_dir: self.instance_dir(&state.instance), init, request };
+        let mut command = Command::new(format!("/proc/self/fd/{}", self.shim_binary().as_raw_fd()));
         command.arg("container-copy").arg(serde_json::to_string(&job)?).env_clear().current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
 
     /// Opens a container's writable layer.
-    pub fn written(&self, instance: &InstanceId) -> io::Result<Written> {
+    pub fn writable_layer(&self, instance: &InstanceId) -> io::Result<WritableLayer> {
         let bundle = read_bundle(&self.instance_dir(instance)).ok_or(io::ErrorKind::NotFound)?;
         let upper = rootfs::open_upper(&bundle).map_err(io::Error::other)?;
-        let provided =
+        let injected_paths =
             mount_points(&bundle).chain(bundle.files.iter().map(|file| &file.path)).cloned().collect();
-        Ok(Written { upper, layers: bundle.layers, provided })
+        Ok(WritableLayer { upper, layers: bundle.layers, injected_paths })
     }
 }
 
@@ -100,23 +100,23 @@ pub(crate) fn run(args: &[String]) -> ExitCode {
     match copy(&args.concat()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&chain(error.as_ref()));
+            print_stderr(&chain(error.as_ref()));
             ExitCode::FAILURE
         }
     }
 }
 
-fn say(text: &str) {
+fn print_stderr(text: &str) {
     // Ignore write errors: the caller may have exited.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
 fn copy(job: &str) -> Result<(), Box<dyn Error>> {
-    let Job { instance_dir, init, request } = serde_json::from_str(job)?;
+    let CopyJob { instance_dir, init, request } = serde_json::from_str(job)?;
     let bundle = read_bundle(&instance_dir).ok_or("container not found")?;
     match (init, &request) {
         (Some(init), _) => enter_running(&bundle, init)?,
-        (None, CopyRequest::Out { path, .. }) => enter_ended(&bundle, &Path::new("/").join(path))?,
+        (None, CopyRequest::Out { path, .. }) => enter_exited(&bundle, &Path::new("/").join(path))?,
         (None, CopyRequest::In { .. }) => {
             return Err("cannot copy files into a container that has exited".into());
         }
@@ -134,38 +134,38 @@ fn copy(job: &str) -> Result<(), Box<dyn Error>> {
 fn copy_in(path: PathBuf, name: &str, owners: bool) -> io::Result<()> {
     // Following a symlink such as /bin is safe here, because it cannot lead out of the container.
     let path = path.canonicalize().unwrap_or(path);
-    let left_out = unpack(io::stdin().lock(), Destination { path: &path, name, owners, set_id: owners })?;
-    for path in left_out.iter().take(NAMED_MAX) {
-        say(&format!("skipped {}: devices and named pipes are not copied", path.display()));
+    let skipped = unpack(io::stdin().lock(), Destination { path: &path, name, owners, set_id: owners })?;
+    for path in skipped.iter().take(SKIPPED_NAMES_MAX) {
+        print_stderr(&format!("skipped {}: devices and named pipes are not copied", path.display()));
     }
-    if left_out.len() > NAMED_MAX {
-        say(&format!("skipped {} devices and named pipes in total", left_out.len()));
+    if skipped.len() > SKIPPED_NAMES_MAX {
+        print_stderr(&format!("skipped {} devices and named pipes in total", skipped.len()));
     }
     Ok(())
 }
 
 fn enter_running(bundle: &Bundle, init: ProcessId) -> Result<(), Box<dyn Error>> {
-    let init = Process::open(init)?.ok_or("the container has just exited")?;
+    let init = ProcessHandle::open(init)?.ok_or("the container has just exited")?;
     let user = if bundle.idmap.is_some() { CloneFlags::CLONE_NEWUSER } else { CloneFlags::empty() };
     setns(init.as_fd(), CloneFlags::CLONE_NEWNS | user)?;
-    give_up_privileges()?;
+    drop_privileges()?;
     // Exit with the container, so the helper does not keep its volumes mounted.
     std::thread::spawn(move || {
         while init.wait(Duration::from_secs(3600)).is_ok_and(|ended| !ended) {}
-        say("the container exited during the copy");
+        print_stderr("the container exited during the copy");
         exit_now(1)
     });
     Ok(())
 }
 
 /// Mounts the root filesystem of an exited container, visible to this process only, and chroots into it.
-fn enter_ended(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
+fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     for mount in mount_points(bundle) {
         let gone = format!("{} is no longer mounted because the container has exited", mount.display());
         if wanted.starts_with(mount) {
             return Err(format!("{gone}; use `clusterctl volume export` to save a volume").into());
         } else if mount.starts_with(wanted) {
-            say(&gone);
+            print_stderr(&gone);
         }
     }
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
@@ -175,15 +175,15 @@ fn enter_ended(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     if let Some(userns) = &userns {
         setns(userns, CloneFlags::CLONE_NEWUSER)?;
     }
-    give_up_privileges()
+    drop_privileges()
 }
 
-fn give_up_privileges() -> Result<(), Box<dyn Error>> {
+fn drop_privileges() -> Result<(), Box<dyn Error>> {
     setgroups(&[])?;
     setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
     setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
     for set in [CapSet::Effective, CapSet::Permitted] {
-        caps::set(None, set, &CAPABILITIES.into())?;
+        caps::set(None, set, &HELPER_CAPABILITIES.into())?;
     }
     set_dumpable(false)?;
     Ok(set_no_new_privs()?)

@@ -13,7 +13,7 @@ use rustix::process::{Gid, Uid};
 use thiserror::Error;
 
 /// Default devices of every container, as (name, major, minor) (OCI runtime spec, "Default Devices").
-pub(crate) const NODES: [(&str, u32, u32); 6] =
+pub(crate) const DEFAULT_DEVICES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 
 /// Symlinks in `/dev`, as (name, target) (OCI runtime spec, "Dev symbolic links").
@@ -32,7 +32,7 @@ const DIRS: [&str; 3] = ["pts", "shm", "mqueue"];
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
     #[error("failed to create {name}")]
-    Make {
+    Create {
         name: PathBuf,
         #[source]
         cause: io::Error,
@@ -42,24 +42,34 @@ pub(crate) enum DeviceError {
 }
 
 /// Populates the empty directory `dev`, with entries owned by the host ID `owner`.
-pub(crate) fn fill_dev(dev: BorrowedFd<'_>, extra: &[LinuxDevice], owner: u32) -> Result<(), DeviceError> {
-    for (name, major, minor) in NODES {
-        let node =
-            Node { file_type: FileType::CharacterDevice, mode: 0o666, major, minor, uid: owner, gid: owner };
-        make_node(dev, Path::new(name), &node)?;
+pub(crate) fn populate_dev(
+    dev: BorrowedFd<'_>,
+    extra: &[LinuxDevice],
+    owner: u32,
+) -> Result<(), DeviceError> {
+    for (name, major, minor) in DEFAULT_DEVICES {
+        let node = DeviceNode {
+            file_type: FileType::CharacterDevice,
+            mode: 0o666,
+            major,
+            minor,
+            uid: owner,
+            gid: owner,
+        };
+        create_node(dev, Path::new(name), &node)?;
     }
     for name in DIRS {
         let made = mkdirat(dev, name, Mode::from_raw_mode(0o755))
-            .and_then(|()| own(dev, Path::new(name), owner, owner));
+            .and_then(|()| set_owner(dev, Path::new(name), owner, owner));
         made.map_err(failed(Path::new(name)))?;
     }
     for (name, target) in LINKS {
         symlinkat(target, dev, name).map_err(failed(Path::new(name)))?;
     }
-    extra.iter().try_for_each(|device| make_extra(dev, device, owner))
+    extra.iter().try_for_each(|device| create_spec_device(dev, device, owner))
 }
 
-struct Node {
+struct DeviceNode {
     file_type: FileType,
     mode: u32,
     major: u32,
@@ -69,7 +79,7 @@ struct Node {
 }
 
 /// Creates a device listed in the OCI spec, including its parent directories.
-fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(), DeviceError> {
+fn create_spec_device(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(), DeviceError> {
     let unsupported = || DeviceError::Unsupported(device.path().clone());
     let name = device.path().strip_prefix("/dev").map_err(|_| unsupported())?;
     let number = |n: i64| u32::try_from(n).map_err(|_| unsupported());
@@ -84,7 +94,7 @@ fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(
             Err(errno) => return Err(failed(parent)(errno)),
         }
     }
-    let node = Node {
+    let node = DeviceNode {
         file_type,
         mode: device.file_mode().unwrap_or(0o666),
         major: number(device.major())?,
@@ -92,23 +102,23 @@ fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(
         uid: owner.saturating_add(device.uid().unwrap_or(0)),
         gid: owner.saturating_add(device.gid().unwrap_or(0)),
     };
-    make_node(dev, name, &node)
+    create_node(dev, name, &node)
 }
 
-fn make_node(dev: BorrowedFd<'_>, name: &Path, node: &Node) -> Result<(), DeviceError> {
+fn create_node(dev: BorrowedFd<'_>, name: &Path, node: &DeviceNode) -> Result<(), DeviceError> {
     let mode = Mode::from_raw_mode(node.mode);
     let made = mknodat(dev, name, node.file_type, mode, makedev(node.major, node.minor))
         // Restore the mode bits that the umask cleared.
         .and_then(|()| chmodat(dev, name, mode, AtFlags::empty()))
-        .and_then(|()| own(dev, name, node.uid, node.gid));
+        .and_then(|()| set_owner(dev, name, node.uid, node.gid));
     made.map_err(failed(name))
 }
 
-fn own(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io::Result<()> {
+fn set_owner(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io::Result<()> {
     chownat(dev, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::SYMLINK_NOFOLLOW)
 }
 
 fn failed(name: &Path) -> impl FnOnce(rustix::io::Errno) -> DeviceError {
     let name = Path::new("/dev").join(name);
-    move |errno| DeviceError::Make { name, cause: errno.into() }
+    move |errno| DeviceError::Create { name, cause: errno.into() }
 }

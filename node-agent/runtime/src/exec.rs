@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::channel::Channel;
-use crate::program::Program;
 use crate::protocol::{Refusal, RequestError};
+use crate::shim_binary::ShimBinary;
 use crate::state::ProcessId;
 
 pub(crate) use helper::run;
@@ -99,7 +99,7 @@ pub enum ExecError {
 
 /// The exec helper's input: a command and the container to run it in.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct ExecJob {
     /// The directory that contains the container's bundle.
     pub instance_dir: PathBuf,
     /// The container's init.
@@ -108,19 +108,19 @@ pub(crate) struct Job {
 }
 
 /// Timeout for an exec command to start.
-const START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const EXEC_START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
 /// A message from the caller to the exec helper. `Run` carries the command's three stdio pipes, unless it
 /// uses a terminal.
 #[derive(Debug, Serialize, Deserialize)]
-enum Order {
-    Run { job: Job },
+enum HelperRequest {
+    Run { job: ExecJob },
     Signal { signal: i32 },
 }
 
 /// A message from the exec helper to the caller. `Started` carries the PTY master, if there is one.
 #[derive(Debug, Serialize, Deserialize)]
-enum Notice {
+enum HelperEvent {
     Started,
     Exited { exit: ExecExit },
     Failed { refusal: Refusal },
@@ -131,7 +131,7 @@ fn failed(step: &'static str) -> impl Fn(io::Error) -> ExecError {
 }
 
 impl Exec {
-    pub(crate) fn start(program: &Program, job: Job) -> Result<Self, ExecError> {
+    pub(crate) fn start(program: &ShimBinary, job: ExecJob) -> Result<Self, ExecError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
         let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
         let helper = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
@@ -143,29 +143,31 @@ impl Exec {
             .spawn()
             .map_err(failed("start the exec helper"))?;
         let mut exec = Self { stdio: None, control: Channel::new(ours), helper };
-        exec.stdio = Some(exec.order(job)?);
+        exec.stdio = Some(exec.send_job(job)?);
         Ok(exec)
     }
 
-    fn order(&self, job: Job) -> Result<ExecStdio, ExecError> {
+    fn send_job(&self, job: ExecJob) -> Result<ExecStdio, ExecError> {
         let (ours, theirs) = match job.request.terminal {
             Some(_) => (None, Vec::new()),
             None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).map_err(failed("create pipes"))?,
         };
         let fds: Vec<BorrowedFd<'_>> = theirs.iter().map(AsFd::as_fd).collect();
-        self.control.send_with(&Order::Run { job }, &fds).map_err(failed("send the command to the exec helper"))?;
+        self.control
+            .send_with(&HelperRequest::Run { job }, &fds)
+            .map_err(failed("send the command to the exec helper"))?;
         // The container can SIGSTOP the new process before it execs, in which case no reply ever arrives.
-        let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&START_TIMEOUT));
+        let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&EXEC_START_TIMEOUT));
         if answered.map_err(|errno| failed("read the exec helper's reply")(errno.into()))? == 0 {
             return Err(failed("start the command")(io::ErrorKind::TimedOut.into()));
         }
         let (notice, fds) =
-            self.control.receive_with::<Notice>().map_err(failed("read the exec helper's reply"))?;
+            self.control.receive_with::<HelperEvent>().map_err(failed("read the exec helper's reply"))?;
         match (notice, ours, fds.into_iter().next()) {
-            (Some(Notice::Started), Some(pipes), _) => Ok(pipes),
-            (Some(Notice::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
-            (Some(Notice::Failed { refusal }), ..) => Err(refusal.into()),
-            (Some(Notice::Started | Notice::Exited { .. }) | None, ..) => {
+            (Some(HelperEvent::Started), Some(pipes), _) => Ok(pipes),
+            (Some(HelperEvent::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
+            (Some(HelperEvent::Failed { refusal }), ..) => Err(refusal.into()),
+            (Some(HelperEvent::Started | HelperEvent::Exited { .. }) | None, ..) => {
                 Err(failed("read the exec helper's reply")(io::ErrorKind::UnexpectedEof.into()))
             }
         }
@@ -179,7 +181,7 @@ impl Exec {
 
     /// Sends a signal to the command.
     pub fn signal(&self, signal: i32) -> Result<(), ExecError> {
-        self.control.send(&Order::Signal { signal }).map_err(failed("send a signal"))
+        self.control.send(&HelperRequest::Signal { signal }).map_err(failed("send a signal"))
     }
 
     /// Waits for the command to exit. Output may still be buffered in the pipes.
@@ -188,10 +190,10 @@ impl Exec {
     /// Fails if the exec helper was killed.
     pub fn wait(&mut self) -> Result<ExecExit, ExecError> {
         let lost = failed("wait for the command");
-        match self.control.receive::<Notice>().map_err(&lost)? {
-            Some(Notice::Exited { exit }) => Ok(exit),
-            Some(Notice::Failed { refusal }) => Err(refusal.into()),
-            Some(Notice::Started) | None => Err(lost(io::ErrorKind::UnexpectedEof.into())),
+        match self.control.receive::<HelperEvent>().map_err(&lost)? {
+            Some(HelperEvent::Exited { exit }) => Ok(exit),
+            Some(HelperEvent::Failed { refusal }) => Err(refusal.into()),
+            Some(HelperEvent::Started) | None => Err(lost(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 }

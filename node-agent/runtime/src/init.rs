@@ -29,13 +29,13 @@ use nix::unistd::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::bundle::{Bundle, Role};
-use crate::cgroup::{CgroupError, Entry};
+use crate::bundle::{Bundle, ContainerRole};
+use crate::cgroup::{CgroupError, CgroupJoiner};
 use crate::channel::Channel;
-use crate::process::{Program, ProgramError};
+use crate::process::{LaunchError, ResolvedCommand};
 use crate::protocol::Refusal;
-use crate::rootfs::{Rootfs, Step, Steps};
-use crate::state::External;
+use crate::rootfs::{MountStep, MountSteps, Rootfs};
+use crate::state::ExternalMount;
 use crate::sys::{close_all_but, default_signal_actions, exit_now};
 use crate::terminal::{TerminalSize, open_terminal};
 use container_checkpoint::chain;
@@ -44,19 +44,19 @@ use assemble::AssembleError;
 
 /// A message from the shim to the container's init.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Cue {
+pub(crate) enum InitCommand {
     /// Init's IDs are mapped, so it can assemble the root filesystem. Carries the detached mounts: the root,
     /// the empty directory, and one per attach step.
-    Assemble { steps: Vec<Step> },
+    Assemble { steps: Vec<MountStep> },
     /// Execute the container's command.
     Go,
 }
 
 /// A message from the container's init to the shim.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Report {
+pub(crate) enum InitReport {
     /// Setup and validation succeeded. Lists the masked paths, and carries the PTY master if there is one.
-    Ready { masked: Vec<External> },
+    Ready { masked: Vec<ExternalMount> },
     /// Setup or the exec failed.
     Failed { refusal: Refusal },
 }
@@ -91,20 +91,22 @@ enum InitError {
     #[error(transparent)]
     Assemble(#[from] AssembleError),
     #[error(transparent)]
-    Program(#[from] ProgramError),
+    Program(#[from] LaunchError),
     #[error("the OCI spec has no process")]
     NoProcess,
 }
 
 impl Init<'_> {
     /// Joins the cgroup through `entry` and execs the container's command. Exits on failure.
-    pub(crate) fn run(self, entry: Entry) -> ! {
+    pub(crate) fn run(self, entry: CgroupJoiner) -> ! {
         let error = match self.prepare(entry) {
-            Ok(program) => match self.wait_for_go().and_then(|()| program.map_or_else(|| self.look_up(), Ok))
-            {
-                Ok(program) => program.execute().into(),
-                Err(error) => error,
-            },
+            Ok(program) => {
+                match self.wait_for_start().and_then(|()| program.map_or_else(|| self.resolve_program(), Ok))
+                {
+                    Ok(program) => program.execute().into(),
+                    Err(error) => error,
+                }
+            }
             Err(error) => error,
         };
         let refusal = error.refusal();
@@ -113,21 +115,22 @@ impl Init<'_> {
             Refusal::Phase { .. } | Refusal::Failed { .. } => 125,
         };
         // Ignore send errors: the shim may have exited.
-        let _told = self.channel.send(&Report::Failed { refusal });
+        let _sent = self.channel.send(&InitReport::Failed { refusal });
         exit_now(code)
     }
 
     /// Sets up the container and resolves its command. Returns `None` for a main container, whose command is
     /// resolved at start.
-    fn prepare(&self, entry: Entry) -> Result<Option<Program>, InitError> {
-        become_leader().map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
+    fn prepare(&self, entry: CgroupJoiner) -> Result<Option<ResolvedCommand>, InitError> {
+        become_session_leader()
+            .map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
         // Join the cgroup first, so that setup is charged to the container and the cgroup namespace is rooted
         // there.
-        entry.pass()?;
+        entry.join()?;
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
         close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
-        let rootfs = self.wait_for_pieces()?;
+        let rootfs = self.receive_rootfs()?;
         become_root(self.bundle).map_err(step("switch to root in the user namespace"))?;
         let masked = assemble::assemble(self.bundle, rootfs)?;
         if let Some(name) = self.bundle.spec.hostname() {
@@ -138,17 +141,18 @@ impl Init<'_> {
         self.connect_stdio().map_err(step("set up stdio"))?;
         let master = self.bundle.has_terminal().then(connect_terminal);
         let master = master.transpose().map_err(step("allocate a terminal"))?;
-        let program = (self.bundle.role != Role::Main).then(|| self.look_up()).transpose()?;
+        let program =
+            (self.bundle.role != ContainerRole::Main).then(|| self.resolve_program()).transpose()?;
         self.channel
-            .send_with(&Report::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
+            .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
             .map_err(InitError::Channel)?;
         Ok(program)
     }
 
-    fn look_up(&self) -> Result<Program, InitError> {
+    fn resolve_program(&self) -> Result<ResolvedCommand, InitError> {
         let process = self.bundle.spec.process().as_ref().ok_or(InitError::NoProcess)?;
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        let program = Program::look_up(process, self.bundle.user.as_deref(), seccomp)?;
+        let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), seccomp)?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
                 .map_err(step("change the terminal's owner to the container's user"))?;
@@ -156,21 +160,21 @@ impl Init<'_> {
         Ok(program)
     }
 
-    fn wait_for_pieces(&self) -> Result<Rootfs, InitError> {
-        let (cue, fds) = self.channel.receive_with::<Cue>().map_err(InitError::Channel)?;
+    fn receive_rootfs(&self) -> Result<Rootfs, InitError> {
+        let (cue, fds) = self.channel.receive_with::<InitCommand>().map_err(InitError::Channel)?;
         let mut fds = fds.into_iter();
         match (cue, fds.next(), fds.next()) {
-            (Some(Cue::Assemble { steps }), Some(root), Some(empty)) => {
-                Ok(Rootfs { root, empty, below: Steps { steps, mounts: fds.collect() } })
+            (Some(InitCommand::Assemble { steps }), Some(root), Some(empty)) => {
+                Ok(Rootfs { root, empty, submounts: MountSteps { steps, mounts: fds.collect() } })
             }
             _anything_else => Err(InitError::Orphaned),
         }
     }
 
-    fn wait_for_go(&self) -> Result<(), InitError> {
-        match self.channel.receive::<Cue>().map_err(InitError::Channel)? {
-            Some(Cue::Go) => Ok(()),
-            Some(Cue::Assemble { .. }) | None => Err(InitError::Orphaned),
+    fn wait_for_start(&self) -> Result<(), InitError> {
+        match self.channel.receive::<InitCommand>().map_err(InitError::Channel)? {
+            Some(InitCommand::Go) => Ok(()),
+            Some(InitCommand::Assemble { .. }) | None => Err(InitError::Orphaned),
         }
     }
 
@@ -198,7 +202,7 @@ fn connect_terminal() -> io::Result<OwnedFd> {
 
 /// Starts a new session, which CRIU requires to be inside the container. Also resets signal actions and the
 /// signal mask, and arranges for init to die with the shim.
-fn become_leader() -> nix::Result<()> {
+fn become_session_leader() -> nix::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     default_signal_actions();
     SigSet::empty().thread_set_mask()?;
@@ -225,7 +229,7 @@ impl InitError {
         let message = chain(self);
         let code = match self {
             Self::Program(error) => error.exit_code(),
-            Self::Assemble(error) => error.is_images_fault().then_some(125),
+            Self::Assemble(error) => error.is_caused_by_image().then_some(125),
             Self::NoProcess => Some(125),
             Self::Channel(_) | Self::Orphaned | Self::Cgroup(_) | Self::Step { .. } => None,
         };

@@ -13,14 +13,13 @@
 //! The binary's `main` must call [`dispatch`] first, while the process is still single-threaded.
 
 mod bundle;
-mod census;
 mod cgroup;
 mod channel;
 mod client;
+mod context;
 mod copy;
 mod devices;
 mod exec;
-mod grant;
 mod id;
 mod init;
 mod mounts;
@@ -28,12 +27,13 @@ mod namespaces;
 mod overlay;
 mod pidfd;
 mod process;
-mod program;
+mod process_list;
 mod protocol;
 mod removal;
 mod rootfs;
 mod security;
 mod shim;
+mod shim_binary;
 mod spec;
 mod state;
 mod sys;
@@ -43,32 +43,38 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use bundle::SPEC_FILE;
-pub use bundle::{Bundle, IdMap, LogLimits, Role, SeedContent, SeedFile};
-pub use census::ProcessFacts;
+pub use bundle::{Bundle, ContainerRole, IdMap, LogLimits, SeedContent, SeedFile};
 pub use cgroup::{
-    Cgroup, CgroupError, CgroupRoot, Controller, CpuClass, CpuQuota, Hierarchy, Io, IoRates, LayoutError,
-    Limits, Pressure, Usage, Version,
+    Cgroup, CgroupError, CgroupLimits, CgroupRoot, CgroupUsage, CgroupVersion, Controller, CpuClass,
+    CpuQuota, Hierarchy, IoRates, IoUsage, LayoutError, Pressure,
 };
-pub use client::{AdoptError, Adopted, Attachment, Container, CreateError, DeleteError, Events, Runtime};
+pub use client::{
+    AdoptError, Adopted, Attachment, Container, ContainerEvents, CreateError, DeleteError, Runtime,
+};
 pub use copy::CopyRequest;
 pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio};
 pub use id::{InstanceId, InvalidInstanceId};
 pub use mounts::is_reserved;
 pub use oci_spec::runtime::{Mount, Process as ProcessSpec};
-pub use pidfd::Process;
+pub use pidfd::ProcessHandle;
 pub use process::{UserError, command_candidates, missing_file_capabilities, user_ids};
-pub use program::ProgramError;
+pub use process_list::ProcessInfo;
 pub use protocol::RequestError;
-pub use protocol::{Event, Refusal, RestoreOrder};
+pub use protocol::{Refusal, RestoreParams, ShimEvent};
 pub use removal::remove_tree;
 pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
-pub use shim::attached::Heard;
+pub use shim::attached::AttachPacket;
 pub use shim::log::log_files;
+pub use shim_binary::ShimBinaryError;
 pub use spec::{
-    Overrides, SpecError, bind_own, bind_shared, build_spec, open_files, scratch_tmpfs, shared_memory,
+    SpecError, SpecOverrides, bind_exclusive, bind_shared, build_spec, open_files, scratch_tmpfs,
+    shared_memory,
 };
-pub use state::{Backing, Exit, External, Hook, Phase, ProcessId, STATE_FILE, State, StateError};
-pub use sys::{share_heaps, trim_heap};
+pub use state::{
+    ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE,
+    ShimState, StateError,
+};
+pub use sys::{limit_malloc_arenas, trim_heap};
 pub use terminal::TerminalSize;
 
 /// Runs this process as a shim, exec helper or copy helper if `args` (including `argv[0]`) select one, and

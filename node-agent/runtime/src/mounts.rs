@@ -6,7 +6,7 @@ use oci_spec::runtime::Mount;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::state::Backing;
+use crate::state::MountBacking;
 
 /// A validated mount of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,16 +95,16 @@ pub(crate) fn plan_mounts(mounts: &[Mount]) -> Result<Vec<MountPlan>, MountPlanE
 
 impl MountPlan {
     /// How the mount is backed as a CRIU external mount. `None` if CRIU mounts it itself.
-    pub(crate) fn backing(&self) -> Option<Backing> {
+    pub(crate) fn backing(&self) -> Option<MountBacking> {
         match &self.kind {
             MountKind::Kernel(_) => None,
-            MountKind::Tmpfs => Some(Backing::Tmpfs),
-            MountKind::Devices => Some(Backing::Devices),
-            MountKind::Cgroup | MountKind::Bind { .. } => Some(Backing::Bind),
+            MountKind::Tmpfs => Some(MountBacking::Tmpfs),
+            MountKind::Devices => Some(MountBacking::Devices),
+            MountKind::Cgroup | MountKind::Bind { .. } => Some(MountBacking::Bind),
         }
     }
 
-    /// Whether the mount is a volume that belongs to this container alone ([`crate::bind_own`]).
+    /// Whether the mount is a volume that belongs to this container alone ([`crate::bind_exclusive`]).
     pub(crate) fn is_volume(&self) -> bool {
         matches!(&self.kind, MountKind::Bind { options, .. } if options.idmapped)
     }
@@ -112,7 +112,7 @@ impl MountPlan {
 
 fn plan_mount(mount: &Mount) -> Result<MountPlan, MountPlanError> {
     let destination = check_destination(mount.destination())?;
-    let options = Options::read(mount.options().as_deref().unwrap_or_default());
+    let options = Options::parse(mount.options().as_deref().unwrap_or_default());
     let kind = kind_of(mount, &destination, &options)?;
     let takes_data =
         matches!(kind, MountKind::Tmpfs | MountKind::Devices | MountKind::Kernel(KernelFs::Devpts));
@@ -163,10 +163,10 @@ struct Options {
 impl Options {
     /// Parses mount options. Propagation options are ignored because all mounts are private. Unrecognized
     /// options are passed to the filesystem.
-    fn read(words: &[String]) -> Self {
+    fn parse(raw_options: &[String]) -> Self {
         let mut options = Self::default();
-        for word in words {
-            match word.as_str() {
+        for option in raw_options {
+            match option.as_str() {
                 "ro" => options.attributes |= libc::MOUNT_ATTR_RDONLY,
                 "nosuid" => options.attributes |= libc::MOUNT_ATTR_NOSUID,
                 "nodev" => options.attributes |= libc::MOUNT_ATTR_NODEV,
@@ -188,10 +188,10 @@ impl Options {
     }
 }
 
-fn split_data(word: &str) -> (String, Option<String>) {
-    match word.split_once('=') {
+fn split_data(option: &str) -> (String, Option<String>) {
+    match option.split_once('=') {
         Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
-        None => (word.to_owned(), None),
+        None => (option.to_owned(), None),
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_mounts_are_understood() {
+    fn plans_default_mounts() {
         let plans = plan_mounts(&oci_spec::runtime::get_default_mounts()).expect("plan");
         let kinds: Vec<_> =
             plans.iter().map(|p| format!("{} {:?}", p.destination.display(), p.kind)).collect();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bind_mount_keeps_source_and_attributes() {
+    fn bind_mount_keeps_source_and_attributes() {
         let plan =
             plan_mount(&mount("//data/", "none", "/srv/x", &["rbind", "ro", "nosuid", "idmap", "rprivate"]));
         assert_eq!(
@@ -248,10 +248,16 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_mounted_is_refused_by_name() {
+    fn rejects_invalid_mounts() {
         let refusals = [
-            (mount("data", "tmpfs", "", &[]), "invalid mount destination \"data\": must be an absolute path below / without `..`"),
-            (mount("/", "tmpfs", "", &[]), "invalid mount destination \"/\": must be an absolute path below / without `..`"),
+            (
+                mount("data", "tmpfs", "", &[]),
+                "invalid mount destination \"data\": must be an absolute path below / without `..`",
+            ),
+            (
+                mount("/", "tmpfs", "", &[]),
+                "invalid mount destination \"/\": must be an absolute path below / without `..`",
+            ),
             (
                 mount("/a/../b", "tmpfs", "", &[]),
                 "invalid mount destination \"/a/../b\": must be an absolute path below / without `..`",

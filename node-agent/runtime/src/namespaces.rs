@@ -47,7 +47,7 @@ pub(crate) fn container_flags(idmap: Option<IdMap>) -> u64 {
 
 /// Moves this process into its own mount namespace, once. Its mounts are invisible to others and vanish when
 /// it exits. The host's unmounts still propagate in, so it keeps no host mount busy.
-pub(crate) fn ensure_own_mounts() -> io::Result<()> {
+pub(crate) fn ensure_mount_namespace() -> io::Result<()> {
     static DONE: AtomicBool = AtomicBool::new(false);
     if DONE.load(Ordering::Relaxed) {
         return Ok(());
@@ -67,11 +67,11 @@ pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, NamespaceError>
         let path = PathBuf::from(format!("/proc/{pid}/{file}"));
         fs::write(&path, &lines).map_err(|cause| NamespaceError::Map { path, cause })?;
     }
-    users_of(pid)
+    open_user_namespace(pid)
 }
 
 /// Opens the user namespace of a process.
-pub(crate) fn users_of(pid: i32) -> Result<OwnedFd, NamespaceError> {
+pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, NamespaceError> {
     let path = PathBuf::from(format!("/proc/{pid}/ns/user"));
     fs::File::open(&path).map(OwnedFd::from).map_err(|cause| NamespaceError::Open { path, cause })
 }
@@ -83,12 +83,12 @@ pub(crate) fn users_of(pid: i32) -> Result<OwnedFd, NamespaceError> {
 #[derive(Debug)]
 pub(crate) struct IdmapNamespace {
     namespace: OwnedFd,
-    _holder: Holder,
+    _holder: NamespaceHolder,
 }
 
 /// A child process that exists only to create a user namespace. It can be killed once the namespace is open.
 #[derive(Debug)]
-struct Holder(OwnedFd);
+struct NamespaceHolder(OwnedFd);
 
 impl AsFd for IdmapNamespace {
     fn as_fd(&self) -> BorrowedFd<'_> {
@@ -102,7 +102,7 @@ impl IdmapNamespace {
         let options =
             CloneOptions { namespaces: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
         let (pid, holder) = match clone3(&options).map_err(NamespaceError::Clone)? {
-            Forked::Parent(pid, pidfd) => (pid, Holder(pidfd)),
+            Forked::Parent(pid, pidfd) => (pid, NamespaceHolder(pidfd)),
             Forked::Child => wait_to_be_killed(),
         };
         let namespace = map_ids(pid, idmap)?;
@@ -121,14 +121,14 @@ fn wait_to_be_killed() -> ! {
     }
 }
 
-impl Holder {
+impl NamespaceHolder {
     fn kill(&self) {
         // Cannot fail: the process is our child and has not been reaped.
         let _killed = send_signal(self.0.as_fd(), libc::SIGKILL);
     }
 }
 
-impl Drop for Holder {
+impl Drop for NamespaceHolder {
     /// Reaps the child. This is deferred until drop, so the caller does not wait for the child to exit.
     fn drop(&mut self) {
         self.kill();

@@ -15,12 +15,12 @@ use rustix::mount::{
 };
 use thiserror::Error;
 
-use crate::namespaces::ensure_own_mounts;
+use crate::namespaces::ensure_mount_namespace;
 
 /// Overlayfs options that keep an upper directory valid on another node with the same layers. Nothing in it
 /// may depend on inode numbers, file handles or data left in a lower layer. A renamed image directory records
 /// its old path (`redirect_dir`), which is the same on every node.
-const MOVABLE: [(&str, &str); 4] =
+const PORTABLE_OPTIONS: [(&str, &str); 4] =
     [("index", "off"), ("xino", "off"), ("metacopy", "off"), ("redirect_dir", "on")];
 
 /// Maximum length of a mount option value that the kernel accepts.
@@ -79,7 +79,7 @@ impl Overlay {
         if self.layers.is_empty() {
             return Err(OverlayError::NoLayers);
         }
-        match self.mount_with(Self::name_layers_singly) {
+        match self.mount_with(Self::add_layers_individually) {
             Err(OverlayError::Mount { cause, .. }) if cause.raw_os_error() == Some(libc::EINVAL) => {
                 self.mount_on_older_kernel()
             }
@@ -93,10 +93,10 @@ impl Overlay {
     /// The layers are temporarily attached over their own directories in a private mount namespace. The
     /// overlay keeps its own clones of those mounts.
     fn mount_on_older_kernel(&self) -> Result<OwnedFd, OverlayError> {
-        ensure_own_mounts().map_err(step("create a mount namespace"))?;
+        ensure_mount_namespace().map_err(step("create a mount namespace"))?;
         let all = || self.layers.iter().chain([&self.writable]);
         let attached = all().try_for_each(Layer::attach).map_err(failed("attach the layers"));
-        let mounted = attached.and_then(|()| self.mount_with(Self::name_layers_together));
+        let mounted = attached.and_then(|()| self.mount_with(Self::add_layers_joined));
         // Detach even after an error, so no other code sees the directories with the container's IDs.
         // Unmounting a layer that was never attached fails harmlessly.
         for layer in all() {
@@ -121,7 +121,7 @@ impl Overlay {
 
     /// Adds each layer with its own `lowerdir+` option (Linux 6.7). The kernel expects the highest layer
     /// first.
-    fn name_layers_singly(&self, context: &OwnedFd) -> Result<(), OverlayError> {
+    fn add_layers_individually(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         self.layers.iter().rev().try_for_each(|layer| {
             fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string())
                 .map_err(failed("add a layer"))
@@ -129,7 +129,7 @@ impl Overlay {
     }
 
     /// Adds all layers in a single `lowerdir` option.
-    fn name_layers_together(&self, context: &OwnedFd) -> Result<(), OverlayError> {
+    fn add_layers_joined(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         let names: Vec<String> =
             self.layers.iter().rev().map(|layer| layer.mount.as_raw_fd().to_string()).collect();
         let names = names.join(":");
@@ -145,7 +145,7 @@ impl Overlay {
             |key: &'static str, value: &str| fsconfig_set_string(context, key, value).map_err(failed(key));
         set("upperdir", &format!("{writable}/upper"))?;
         set("workdir", &format!("{writable}/work"))?;
-        MOVABLE.into_iter().try_for_each(|(key, value)| set(key, value))?;
+        PORTABLE_OPTIONS.into_iter().try_for_each(|(key, value)| set(key, value))?;
         // With an idmap, host root is unmapped in the upper directory. Mount as the container's root, or the
         // kernel cannot create the work directory and silently makes the mount read-only.
         as_owner(self.owner, || fsconfig_create(context)).map_err(failed("create the superblock"))

@@ -14,18 +14,18 @@ use crate::state::ProcessId;
 
 /// A process referenced by a pidfd. The descriptor becomes readable when the process exits.
 #[derive(Debug)]
-pub struct Process {
+pub struct ProcessHandle {
     id: ProcessId,
     pidfd: OwnedFd,
 }
 
-impl AsFd for Process {
+impl AsFd for ProcessHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.pidfd.as_fd()
     }
 }
 
-impl Process {
+impl ProcessHandle {
     /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has been
     /// reused.
     pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
@@ -48,7 +48,7 @@ impl Process {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn network(&self) -> io::Result<OwnedFd> {
+    pub fn open_netns(&self) -> io::Result<OwnedFd> {
         let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.id.pid))?;
         // If the process is still running, the PID cannot have been reused before the open.
         let ended = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&Timespec::default()));
@@ -95,15 +95,16 @@ mod tests {
     use std::os::unix::ffi::OsStrExt as _;
 
     #[test]
-    fn a_recycled_pid_is_not_the_recorded_process() {
-        let me = ProcessId::of(i32::try_from(std::process::id()).expect("a pid")).expect("own process exists");
-        assert!(Process::open(me).expect("open").is_some());
+    fn detects_pid_reuse() {
+        let me =
+            ProcessId::of(i32::try_from(std::process::id()).expect("a pid")).expect("own process exists");
+        assert!(ProcessHandle::open(me).expect("open").is_some());
         let earlier = ProcessId { start_ticks: me.start_ticks - 1, ..me };
-        assert!(Process::open(earlier).expect("open").is_none());
+        assert!(ProcessHandle::open(earlier).expect("open").is_none());
     }
 
     #[test]
-    fn a_process_may_have_any_name() {
+    fn handles_non_utf8_process_name() {
         let dir = tempfile::tempdir().expect("a directory");
         let program = dir.path().join(OsStr::from_bytes(b"\xff) R"));
         std::os::unix::fs::symlink("/bin/sleep", &program).expect("a link");
@@ -116,16 +117,17 @@ mod tests {
 
     #[test]
     #[expect(clippy::zombie_processes, reason = "the test reaps the child through its pidfd")]
-    fn a_child_is_waited_for_and_reaped() {
+    fn wait_reaps_child() {
         let child = std::process::Command::new("/bin/sleep").arg("100").spawn().expect("spawn");
         let id = ProcessId::of(i32::try_from(child.id()).expect("a pid")).expect("runs");
-        let process = Process::open(id).expect("open").expect("runs");
+        let process = ProcessHandle::open(id).expect("open").expect("runs");
         assert!(!process.wait(Duration::ZERO).expect("wait"));
-        assert!(process.network().is_ok());
+        assert!(process.open_netns().is_ok());
         process.kill().expect("kill");
         assert!(process.wait(Duration::from_secs(5)).expect("wait"));
         assert_eq!(ProcessId::of(id.pid), None, "the child was not reaped");
-        let recycled = Process { id: ProcessId { pid: std::process::id().cast_signed(), ..id }, ..process };
-        assert!(recycled.network().is_err(), "opened the namespace of a process that reused the PID");
+        let recycled =
+            ProcessHandle { id: ProcessId { pid: std::process::id().cast_signed(), ..id }, ..process };
+        assert!(recycled.open_netns().is_err(), "opened the namespace of a process that reused the PID");
     }
 }

@@ -1,8 +1,8 @@
 //! Executes a container's command in a forked process, applying its user, rlimits, capabilities and seccomp
 //! filters.
 //!
-//! Used by init and the exec helper, inside the container's namespaces. [`Program::look_up`] performs the
-//! lookups that can fail because of the workload. [`Program::execute`] drops privileges in the required order
+//! Used by init and the exec helper, inside the container's namespaces. [`ResolvedCommand::resolve`] performs the
+//! lookups that can fail because of the workload. [`ResolvedCommand::execute`] drops privileges in the required order
 //! and execs.
 
 mod command;
@@ -28,7 +28,7 @@ pub use user::{UserError, user_ids};
 
 /// An error from resolving or executing a container's command.
 #[derive(Debug, Error)]
-pub(crate) enum ProgramError {
+pub(crate) enum LaunchError {
     #[error(transparent)]
     User(#[from] UserError),
     #[error(transparent)]
@@ -61,7 +61,7 @@ pub(crate) enum ProgramError {
     },
 }
 
-impl ProgramError {
+impl LaunchError {
     /// Returns the shell-style exit code if the workload or its image caused the error.
     pub(crate) fn exit_code(&self) -> Option<i32> {
         match self {
@@ -73,9 +73,9 @@ impl ProgramError {
     }
 }
 
-/// A resolved and validated command, ready for [`Program::execute`].
+/// A resolved and validated command, ready for [`ResolvedCommand::execute`].
 #[derive(Debug)]
-pub(crate) struct Program {
+pub(crate) struct ResolvedCommand {
     path: CString,
     args: Vec<CString>,
     env: Vec<CString>,
@@ -88,17 +88,17 @@ pub(crate) struct Program {
     seccomp: SeccompFilters,
 }
 
-impl Program {
+impl ResolvedCommand {
     /// Resolves the user and executable in the container's root filesystem, which must already be the
     /// caller's root. `user` overrides the numeric IDs in `process`.
-    pub(crate) fn look_up(
+    pub(crate) fn resolve(
         process: &Process,
         user: Option<&str>,
         seccomp: Option<&LinuxSeccomp>,
-    ) -> Result<Self, ProgramError> {
+    ) -> Result<Self, LaunchError> {
         let identity = match user {
             Some(user) => Identity::look_up(user)?,
-            None => Identity::of_spec(process.user()),
+            None => Identity::from_spec(process.user()),
         };
         let mut env = process.env().clone().unwrap_or_default();
         if let Some(home) = identity.home.as_ref().filter(|_| !env.iter().any(|var| var.starts_with("HOME=")))
@@ -112,7 +112,7 @@ impl Program {
             args: c_strings("argument", args)?,
             env: c_strings("environment variable", &env)?,
             directory,
-            capabilities: privileges::CapabilitySets::of_spec(process.capabilities().as_ref()),
+            capabilities: privileges::CapabilitySets::from_spec(process.capabilities().as_ref()),
             rlimits: privileges::rlimits(process.rlimits().as_deref().unwrap_or_default())?,
             no_new_privileges: process.no_new_privileges().unwrap_or(false),
             umask: process.user().umask(),
@@ -127,8 +127,8 @@ impl Program {
     }
 
     /// Drops privileges and execs the command. Returns only on failure.
-    pub(crate) fn execute(&self) -> ProgramError {
-        match self.give_up_privileges() {
+    pub(crate) fn execute(&self) -> LaunchError {
+        match self.drop_privileges() {
             Ok(()) => match execve(&self.path, &self.args, &self.env) {
                 Err(errno) => self.cannot_execute(errno),
             },
@@ -139,18 +139,18 @@ impl Program {
     /// Drops privileges in a fixed order. Rlimits and the bounding set require root. The user changes before
     /// the other capability sets are applied, because a UID change clears them. Without no-new-privileges,
     /// installing seccomp requires `CAP_SYS_ADMIN`, so it happens before capabilities are dropped.
-    fn give_up_privileges(&self) -> Result<(), ProgramError> {
+    fn drop_privileges(&self) -> Result<(), LaunchError> {
         privileges::apply_rlimits(&self.rlimits)?;
-        let step = |step| move |cause: io::Error| ProgramError::Privileges { step, cause };
+        let step = |step| move |cause: io::Error| LaunchError::Privileges { step, cause };
         if !self.no_new_privileges {
             self.seccomp.install()?;
         }
         self.capabilities.drop_bounding().map_err(step("drop capabilities from the bounding set"))?;
         self.become_user().map_err(step("change user and groups"))?;
-        self.capabilities.set_others().map_err(step("set capabilities"))?;
+        self.capabilities.apply_non_bounding().map_err(step("set capabilities"))?;
         // Change directory after switching users, so that access is checked for the container's user.
         enter_directory(&self.directory)
-            .map_err(|cause| ProgramError::Directory { path: self.directory.clone(), cause })?;
+            .map_err(|cause| LaunchError::Directory { path: self.directory.clone(), cause })?;
         if let Some(bits) = self.umask {
             nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(bits));
         }
@@ -174,12 +174,12 @@ impl Program {
         Ok(())
     }
 
-    fn cannot_execute(&self, errno: nix::Error) -> ProgramError {
+    fn cannot_execute(&self, errno: nix::Error) -> LaunchError {
         let path = self.path.to_string_lossy().into_owned();
         match errno {
             // The file existed at lookup, so its interpreter must be missing.
             nix::Error::ENOENT => CommandError::Interpreter { path }.into(),
-            errno => ProgramError::Execute { path, cause: errno.into() },
+            errno => LaunchError::Execute { path, cause: errno.into() },
         }
     }
 }
@@ -191,10 +191,9 @@ fn enter_directory(path: &str) -> io::Result<()> {
     match rustix::process::getcwd(Vec::new()) {
         Ok(name) if name.to_bytes().starts_with(b"/") => Ok(()),
         // The kernel returns "(unreachable)/...", which libc turns into ENOENT.
-        Ok(_) | Err(Errno::NOENT) => Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            "directory is outside the container",
-        )),
+        Ok(_) | Err(Errno::NOENT) => {
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, "directory is outside the container"))
+        }
         Err(errno) => Err(errno.into()),
     }
 }
@@ -217,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_the_root_does_not_lead_to_is_refused() {
+    fn rejects_working_directory_outside_root() {
         // Use a thread with its own working directory, so other tests are unaffected.
         let enter = || {
             unshare(CloneFlags::CLONE_FS).expect("a working directory of its own");

@@ -1,7 +1,7 @@
 //! The protocol between agent and shim. Each message is JSON in one `SOCK_SEQPACKET` packet
 //! ([`super::channel`]).
 //!
-//! A connection carries one request and its reply. After [`Request::Subscribe`] the shim sends [`Event`]s instead,
+//! A connection carries one request and its reply. After [`ShimRequest::Subscribe`] the shim sends [`ShimEvent`]s instead,
 //! until either side closes the connection.
 
 use crate::id::InstanceId;
@@ -9,12 +9,12 @@ use std::io;
 use std::path::PathBuf;
 use thiserror::Error;
 
-use container_checkpoint::dump::LogLevel;
-use container_checkpoint::restore::Connections;
-use container_checkpoint::verify::Verify;
+use container_checkpoint::dump::CriuLogLevel;
+use container_checkpoint::restore::TcpRestoreMode;
+use container_checkpoint::verify::VerifyMode;
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Exit, Hook, State};
+use crate::state::{ContainerExit, RestoreHook, ShimState};
 
 /// The socket's file name inside of the instance's run directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
@@ -25,36 +25,34 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// A request from the agent to a shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
-pub(crate) enum Request {
+pub(crate) enum ShimRequest {
     /// Return the container's state.
     Status,
-    /// Stream an [`Event`] for every change, starting with the current state.
+    /// Stream an [`ShimEvent`] for every change, starting with the current state.
     Subscribe,
     /// Stream the container's output on this connection ([`super::attached`]). The reply carries the
     /// container's stdin descriptor, if there is one.
     Attach,
     /// Create the cgroup, namespaces and root filesystem from `spec.json`, and keep init waiting for
-    /// [`Request::Start`].
+    /// [`ShimRequest::Start`].
     Create,
     /// Prepare a restore: create the cgroup and mounts and start CRIU, but no container process.
-    Prepare(RestoreOrder),
+    Prepare(RestoreParams),
     /// Execute the container's command.
     Start,
     /// Send a signal to init.
-    Signal {
-        signal: i32,
-    },
+    Signal { signal: i32 },
     /// Kill all processes in the container, including frozen ones.
     KillAll,
     /// Hand control of the freezer to the agent: lease renewals don't thaw the container until
-    /// [`Request::Resume`].
+    /// [`ShimRequest::Resume`].
     Hold,
-    /// Freeze the container until [`Request::Resume`].
+    /// Freeze the container until [`ShimRequest::Resume`].
     Pause,
-    /// Undo [`Request::Hold`] and [`Request::Pause`].
+    /// Undo [`ShimRequest::Hold`] and [`ShimRequest::Pause`].
     Resume,
     /// Flush the frozen container's output to its log, and save incomplete lines next to the log.
-    PutAside,
+    FlushOutput,
     /// Set the time at which the lease expires and the container is frozen. A time in the past freezes it
     /// immediately.
     Lease {
@@ -62,14 +60,14 @@ pub(crate) enum Request {
         until_ms: Option<u64>,
     },
     /// Restore the container from its checkpoint, using the page store in the attached descriptors. The shim
-    /// replies immediately and reports progress through [`Event`]s.
+    /// replies immediately and reports progress through [`ShimEvent`]s.
     Restore,
     /// Hand this connection to the pager, which uses it to request pages from the agent
     /// (`container_checkpoint::pager::supply`).
-    Supply,
+    SupplyPages,
     /// Reply to the hook at which CRIU is waiting.
-    Answer {
-        hook: Hook,
+    HookReply {
+        hook: RestoreHook,
         /// Whether CRIU should continue the restore.
         proceed: bool,
     },
@@ -81,7 +79,7 @@ pub(crate) enum Request {
 
 /// The parameters that a shim needs to prepare a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreOrder {
+pub struct RestoreParams {
     /// Path of the CRIU binary.
     pub criu: PathBuf,
     /// The directory that will contain the CRIU images.
@@ -89,26 +87,24 @@ pub struct RestoreOrder {
     /// The directory for CRIU's log.
     pub log_dir: PathBuf,
     /// CRIU's log verbosity.
-    pub log_level: LogLevel,
+    pub log_level: CriuLogLevel,
     /// How the container's open connections are handled on restore.
-    pub connections: Connections,
+    pub connections: TcpRestoreMode,
     /// How thoroughly the restored container is verified.
-    pub verify: Verify,
+    pub verify: VerifyMode,
 }
 
 /// A shim's reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "kebab-case")]
-pub(crate) enum Reply {
+pub(crate) enum ShimReply {
     /// The request succeeded.
     Done {
         /// The container's state after the request.
-        state: Box<State>,
+        state: Box<ShimState>,
     },
     /// The request was rejected or failed.
-    Refused {
-        refusal: Refusal,
-    },
+    Refused { refusal: Refusal },
 }
 
 /// Why a shim refused a request.
@@ -141,22 +137,18 @@ pub enum Refusal {
 /// A container event that the shim sends to its subscribers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
-pub enum Event {
+pub enum ShimEvent {
     /// The container's current state, sent first on each subscription.
-    State {
-        state: Box<State>,
-    },
+    State { state: Box<ShimState> },
     /// The container has exited and its final state has been written.
-    Exited {
-        exit: Exit,
-    },
+    Exited { exit: ContainerExit },
     /// The lease expired and the container is frozen.
     Fenced,
     /// A new lease thawed the container.
     Unfenced,
     /// CRIU is waiting at a hook for the agent's reply.
     Held {
-        hook: Hook,
+        hook: RestoreHook,
         /// The host PID of the restored init.
         pid: i32,
     },
@@ -165,8 +157,8 @@ pub enum Event {
         /// The host PID of the container's init.
         pid: i32,
     },
-    /// All memory pages of the restored container are loaded. This may arrive before [`Event::Restored`].
-    Filled {
+    /// All memory pages of the restored container are loaded. This may arrive before [`ShimEvent::Restored`].
+    PagesLoaded {
         /// The number of pages loaded.
         pages: u64,
         /// The number of page faults that the container waited for.
@@ -195,7 +187,7 @@ pub enum RequestError {
     },
     /// Sending the request or receiving a valid reply failed. The shim may still be alive.
     #[error("failed to communicate with the shim of {instance}")]
-    Talk {
+    Transport {
         /// The container whose shim it is.
         instance: InstanceId,
         /// The error that caused it.

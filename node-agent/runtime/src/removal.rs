@@ -19,7 +19,7 @@ use rustix::path::Arg;
 
 /// Maximum number of directories held open. A reopened directory is read again from the start, so a low value
 /// is slower.
-const OPEN_MAX: usize = 32;
+const OPEN_DIRS_MAX: usize = 32;
 
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -32,20 +32,20 @@ const DIRECTORY: OFlags =
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     match open(path, DIRECTORY, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
-        top => empty(Level::new(top?)?)?,
+        top => remove_contents(Level::new(top?)?)?,
     }
     Ok(remove(CWD, path, AtFlags::REMOVEDIR)?)
 }
 
 /// Removes the contents of a directory.
-fn empty(top: Level) -> Result<(), Errno> {
+fn remove_contents(top: Level) -> Result<(), Errno> {
     let mut level = top;
     // Ancestors of the current directory. Only the nearest ones stay open.
     let (mut open, mut closed) = (VecDeque::new(), Vec::new());
     loop {
         if let Some(below) = level.clear()? {
             open.push_back(mem::replace(&mut level, below));
-            if open.len() == OPEN_MAX {
+            if open.len() == OPEN_DIRS_MAX {
                 closed.extend(open.pop_front().map(|level| level.identity));
             }
         } else if let Some(above) = open.pop_back() {
@@ -64,18 +64,18 @@ struct Level {
     /// Device and inode.
     identity: (u64, u64),
     /// The subdirectory currently being emptied.
-    below: Option<CString>,
+    child: Option<CString>,
 }
 
 impl Level {
     fn new(directory: OwnedFd) -> Result<Self, Errno> {
         let stat = fstat(&directory)?;
-        Ok(Self { entries: Dir::new(directory)?, identity: (stat.st_dev, stat.st_ino), below: None })
+        Ok(Self { entries: Dir::new(directory)?, identity: (stat.st_dev, stat.st_ino), child: None })
     }
 
     /// Removes entries until it reaches a non-empty subdirectory, which it opens and returns.
     fn clear(&mut self) -> Result<Option<Self>, Errno> {
-        if let Some(emptied) = self.below.take() {
+        if let Some(emptied) = self.child.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
         }
         while let Some(entry) = self.entries.read() {
@@ -86,7 +86,7 @@ impl Level {
             }
             let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
             let below = openat2(self.entries.fd()?, name, DIRECTORY, Mode::empty(), inside)?;
-            self.below = Some(name.to_owned());
+            self.child = Some(name.to_owned());
             return Self::new(below).map(Some);
         }
         Ok(None)

@@ -21,12 +21,12 @@ use thiserror::Error;
 
 use crate::bundle::Bundle;
 use crate::cgroup::{Cgroup, Controller, Hierarchy};
-use crate::devices::{DeviceError, fill_dev};
+use crate::devices::{DeviceError, populate_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::namespaces::{IdmapNamespace, NamespaceError};
 use crate::overlay::{Layer, Overlay, OverlayError};
-use crate::state::Backing;
-use crate::sys::{Depth, MountAttr, mount_setattr};
+use crate::state::MountBacking;
+use crate::sys::{MountAttr, MountDepth, mount_setattr};
 
 /// An error from preparing a container's mounts.
 #[derive(Debug, Error)]
@@ -55,23 +55,23 @@ pub(crate) enum RootfsError {
 }
 
 /// Mount attributes for filesystems that contain no executables or devices.
-const INERT: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
+const NOSUID_NODEV_NOEXEC: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
 /// One mount to set up under the container's root.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Step {
+pub(crate) struct MountStep {
     /// The mount point inside the container.
     pub destination: PathBuf,
-    pub what: What,
+    pub action: MountAction,
 }
 
 /// How init sets up a mount.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum What {
+pub(crate) enum MountAction {
     /// Attach a detached mount that the shim has prepared.
-    Attach(Backing),
+    Attach(MountBacking),
     /// Create a kernel filesystem, which init must do because it is tied to a namespace.
-    Make {
+    Create {
         fs: KernelFs,
         /// `MOUNT_ATTR_*` flags.
         attributes: u64,
@@ -81,14 +81,14 @@ pub(crate) enum What {
 
 /// The ordered mount steps under the root, with one detached mount for each attach step.
 #[derive(Debug, Default)]
-pub(crate) struct Steps {
-    pub steps: Vec<Step>,
+pub(crate) struct MountSteps {
+    pub steps: Vec<MountStep>,
     pub mounts: Vec<OwnedFd>,
 }
 
-impl Steps {
-    fn attach(&mut self, destination: PathBuf, backing: Backing, mount: OwnedFd) {
-        self.steps.push(Step { destination, what: What::Attach(backing) });
+impl MountSteps {
+    fn attach(&mut self, destination: PathBuf, backing: MountBacking, mount: OwnedFd) {
+        self.steps.push(MountStep { destination, action: MountAction::Attach(backing) });
         self.mounts.push(mount);
     }
 }
@@ -99,7 +99,7 @@ pub(crate) struct Rootfs {
     /// The overlayfs root.
     pub root: OwnedFd,
     /// The mounts under the root.
-    pub below: Steps,
+    pub submounts: MountSteps,
     /// An empty read-only directory, used to mask directories.
     pub empty: OwnedFd,
 }
@@ -108,14 +108,14 @@ pub(crate) struct Rootfs {
 pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<Rootfs, RootfsError> {
     Ok(Rootfs {
         root: overlay(bundle, userns)?,
-        below: prepare_steps(bundle, userns, |_| true)?,
+        submounts: prepare_steps(bundle, userns, |_| true)?,
         empty: empty_dir(bundle)?,
     })
 }
 
 /// Prepares the mounts of a restore that must wait until all data has arrived: the overlay, whose upper
 /// directory is written until then, and the volumes.
-pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, Steps), RootfsError> {
+pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, MountSteps), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let userns = userns.as_ref().map(AsFd::as_fd);
     Ok((overlay(bundle, userns)?, prepare_steps(bundle, userns, MountPlan::is_volume)?))
@@ -123,7 +123,7 @@ pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, Steps), RootfsEr
 
 /// Prepares the mounts of a restore that [`prepare_late`] does not cover, and the empty directory used for
 /// masking.
-pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(Steps, OwnedFd), RootfsError> {
+pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(MountSteps, OwnedFd), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let steps = prepare_steps(bundle, userns.as_ref().map(AsFd::as_fd), |plan| !plan.is_volume())?;
     Ok((steps, empty_dir(bundle)?))
@@ -139,9 +139,9 @@ fn prepare_steps(
     bundle: &Bundle,
     userns: Option<BorrowedFd<'_>>,
     which: impl Fn(&MountPlan) -> bool,
-) -> Result<Steps, RootfsError> {
+) -> Result<MountSteps, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
-    let mut steps = Steps::default();
+    let mut steps = MountSteps::default();
     let wanted = plans.into_iter().filter(which);
     wanted.into_iter().try_for_each(|plan| prepare_mount(bundle, plan, userns, &mut steps))?;
     Ok(steps)
@@ -149,20 +149,20 @@ fn prepare_steps(
 
 fn empty_dir(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
     let data = [("mode".to_owned(), Some("555".to_owned())), ("size".to_owned(), Some("4k".to_owned()))];
-    tmpfs(Path::new("(masked)"), &data, libc::MOUNT_ATTR_RDONLY | INERT, bundle.root_id())
+    tmpfs(Path::new("(masked)"), &data, libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC, bundle.root_id())
 }
 
 fn prepare_mount(
     bundle: &Bundle,
     plan: MountPlan,
     userns: Option<BorrowedFd<'_>>,
-    steps: &mut Steps,
+    steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
     let owner = bundle.root_id();
     let mount = match &plan.kind {
         MountKind::Kernel(fs) => {
-            let what = What::Make { fs: *fs, attributes: plan.attributes, data: plan.data };
-            steps.steps.push(Step { destination: plan.destination, what });
+            let action = MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
+            steps.steps.push(MountStep { destination: plan.destination, action });
             return Ok(());
         }
         MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
@@ -174,15 +174,15 @@ fn prepare_mount(
             bind(source, *options, attr)?
         }
     };
-    let backing = plan.backing().unwrap_or(Backing::Bind);
+    let backing = plan.backing().unwrap_or(MountBacking::Bind);
     steps.attach(plan.destination, backing, mount);
     Ok(())
 }
 
 /// Mounts the overlay of all layers, idmapped to `userns`.
 pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
-    make_dir(&bundle.upper_dir(), 0o755)?;
-    make_dir(&bundle.work_dir(), 0o700)?;
+    create_dir(&bundle.upper_dir(), 0o755)?;
+    create_dir(&bundle.work_dir(), 0o700)?;
     let read_only = MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() };
     let layer = |path: &PathBuf, attr| {
         Ok(Layer { path: path.clone(), mount: bind(path, BindOptions::default(), attr)? })
@@ -195,7 +195,7 @@ pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
 
 /// Opens the overlay's upper directory through a read-only, `nodev` mount.
 pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
-    let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | INERT, ..MountAttr::default() };
+    let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC, ..MountAttr::default() };
     bind(&bundle.upper_dir(), BindOptions::default(), attr)
 }
 
@@ -211,12 +211,12 @@ fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, R
         | OpenTreeFlags::AT_EMPTY_PATH
         | depth;
     let mount = open_tree(source, "", flags).map_err(io::Error::from).map_err(failed("open"))?;
-    mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, Depth::Tree)
+    mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, MountDepth::Tree)
         .map_err(failed("set mount attributes on"))?;
     Ok(mount)
 }
 
-pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: Depth) -> io::Result<()> {
+pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: MountDepth) -> io::Result<()> {
     mount_setattr(mount, MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() }, depth)
 }
 
@@ -280,7 +280,7 @@ pub(crate) fn attribute_flags(attributes: u64) -> MountAttrFlags {
 fn devices(bundle: &Bundle, plan: &MountPlan) -> Result<OwnedFd, RootfsError> {
     let mount = tmpfs(&plan.destination, &plan.data, plan.attributes, bundle.root_id())?;
     let extra = bundle.spec.linux().as_ref().and_then(|linux| linux.devices().as_deref()).unwrap_or_default();
-    fill_dev(mount.as_fd(), extra, bundle.root_id())?;
+    populate_dev(mount.as_fd(), extra, bundle.root_id())?;
     Ok(mount)
 }
 
@@ -290,10 +290,13 @@ fn cgroup_mounts(
     cgroup: &Cgroup,
     plan: &MountPlan,
     owner: u32,
-    steps: &mut Steps,
+    steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
-    let attr = MountAttr { set: plan.attributes | libc::MOUNT_ATTR_RDONLY | INERT, ..MountAttr::default() };
-    let mut push = |destination, mount| steps.attach(destination, Backing::Bind, mount);
+    let attr = MountAttr {
+        set: plan.attributes | libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC,
+        ..MountAttr::default()
+    };
+    let mut push = |destination, mount| steps.attach(destination, MountBacking::Bind, mount);
     if let Some(only) = cgroup.unified() {
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
@@ -307,12 +310,12 @@ fn cgroup_mounts(
     let named: Vec<(&Hierarchy, &OsStr)> =
         shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
     let data = [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
-    let directory = tmpfs(&plan.destination, &data, INERT, owner)?;
+    let directory = tmpfs(&plan.destination, &data, NOSUID_NODEV_NOEXEC, owner)?;
     for (_, name) in &named {
         let made = mkdirat(&directory, *name, Mode::from_raw_mode(0o555));
         made.map_err(|errno| RootfsError::Create { path: plan.destination.join(name), cause: errno.into() })?;
     }
-    set_read_only(directory.as_fd(), Depth::One).map_err(|cause| RootfsError::Mount {
+    set_read_only(directory.as_fd(), MountDepth::One).map_err(|cause| RootfsError::Mount {
         what: "set the read-only flag on",
         path: plan.destination.clone(),
         cause,
@@ -324,7 +327,7 @@ fn cgroup_mounts(
     Ok(())
 }
 
-fn make_dir(path: &Path, mode: u32) -> Result<(), RootfsError> {
+fn create_dir(path: &Path, mode: u32) -> Result<(), RootfsError> {
     let made = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
     made.map_err(|cause| RootfsError::Create { path: path.to_owned(), cause })
 }

@@ -7,15 +7,15 @@
 //! If the shim dies, its container is killed, because nothing else could freeze it on lease expiry.
 
 pub(crate) mod attached;
-mod companion;
 mod create;
-mod filling;
 mod input;
-mod life;
+mod lifecycle;
 pub(crate) mod log;
 mod output;
+mod paging;
 mod requests;
 mod restore;
+mod secondary;
 mod timer;
 
 use crate::bundle::{Bundle, SPEC_FILE};
@@ -33,12 +33,12 @@ use crate::sys::{survive_signal, take_stdin};
 use container_checkpoint::chain;
 
 use crate::channel::{Channel, accept};
-use crate::protocol::{Event, Reply};
-use crate::state::{Phase, ProcessId, State, write_state};
-use create::Gate;
-use filling::Filling;
-use output::Output;
-use restore::Restore;
+use crate::protocol::{ShimEvent, ShimReply};
+use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
+use create::StartGate;
+use output::ContainerIo;
+use paging::Paging;
+use restore::PendingRestore;
 use timer::Timer;
 
 /// Maximum number of accepted connections that have not sent their request yet.
@@ -68,7 +68,7 @@ struct Shim {
     dir: PathBuf,
     run_dir: PathBuf,
     bundle: Bundle,
-    state: State,
+    state: ShimState,
     listener: OwnedFd,
     /// Accepted connections that have not sent their request yet.
     peers: Vec<Channel>,
@@ -81,42 +81,42 @@ struct Shim {
     /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
     /// Blocks init until the container is started.
-    gate: Option<Gate>,
-    output: Option<Output>,
+    gate: Option<StartGate>,
+    output: Option<ContainerIo>,
     /// A prepared restore that is waiting for its checkpoint data.
-    prepared: Option<Restore>,
+    prepared: Option<PendingRestore>,
     /// A pidfd of the CRIU process, while a restore is in progress.
     restoring: Option<OwnedFd>,
     /// The agent's reply to the pending CRIU hook: whether to proceed.
     restore_verdict: Option<bool>,
     /// The state of lazy page loading after a restore.
-    filling: Filling,
+    paging: Paging,
     /// Whether to exit the loop once the container's init is gone.
-    ending: bool,
+    shutting_down: bool,
     /// Connections that requested the shutdown and get their reply when it completes.
-    waiting_for_end: Vec<Channel>,
+    shutdown_waiters: Vec<Channel>,
 }
 
 /// An event source that `poll` reported as ready.
 #[derive(Debug, Clone, Copy)]
-enum Ready {
+enum PollEvent {
     Output,
     Pager,
     InitExit,
-    LeaseEnd,
+    LeaseExpired,
     SyncDue,
     Peer(usize),
     SubscriberGone(usize),
     Connection,
-    CriuEnd,
+    CriuExit,
 }
 
 /// Entry point of the shim, which runs until it is shut down. `args` are the arguments after `shim`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
-    match Shim::begin(args).and_then(Shim::attend) {
+    match Shim::new(args).and_then(Shim::run_loop) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain("exiting on error", &error);
+            log_error("exiting on error", &error);
             ExitCode::FAILURE
         }
     }
@@ -124,8 +124,8 @@ pub(crate) fn run(args: &[String]) -> ExitCode {
 
 /// Logs an error to stderr, which is `shim.log`. Write errors are ignored, so a full disk cannot kill the
 /// shim and its container.
-fn complain(what: &str, error: &dyn std::error::Error) {
-    let _unheard = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
+fn log_error(what: &str, error: &dyn std::error::Error) {
+    let _written = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
 }
 
 fn failed(step: &'static str) -> impl FnOnce(io::Error) -> ShimError {
@@ -133,21 +133,22 @@ fn failed(step: &'static str) -> impl FnOnce(io::Error) -> ShimError {
 }
 
 impl Shim {
-    fn begin(args: &[String]) -> Result<Self, ShimError> {
+    fn new(args: &[String]) -> Result<Self, ShimError> {
         let [a, dir, b, run_dir] = args else { return Err(ShimError::Usage) };
         if a != "--instance-dir" || b != "--run-dir" {
             return Err(ShimError::Usage);
         }
         let listener = detach().map_err(failed("detach from the agent"))?;
-        open_many_files();
+        raise_nofile_limit();
         let mut bundle = read_spec(Path::new(dir))?;
         bundle.load_secret_env().map_err(failed("read the secret environment variables"))?;
         let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
-        let own = own.ok_or_else(|| failed("find the shim process in /proc")(io::ErrorKind::NotFound.into()))?;
+        let own =
+            own.ok_or_else(|| failed("find the shim process in /proc")(io::ErrorKind::NotFound.into()))?;
         let mut shim = Self {
             dir: dir.into(),
             run_dir: run_dir.into(),
-            state: State::new(bundle.instance.clone(), own),
+            state: ShimState::new(bundle.instance.clone(), own),
             bundle,
             listener,
             peers: Vec::new(),
@@ -161,36 +162,36 @@ impl Shim {
             prepared: None,
             restoring: None,
             restore_verdict: None,
-            filling: Filling::default(),
-            ending: false,
-            waiting_for_end: Vec::new(),
+            paging: Paging::default(),
+            shutting_down: false,
+            shutdown_waiters: Vec::new(),
         };
         // Persist the shim's PID right away, so that it can be found and killed even if it never responds.
-        shim.record();
+        shim.persist_state();
         Ok(shim)
     }
 
-    fn attend(mut self) -> Result<(), ShimError> {
-        while !(self.ending && self.init.is_none()) {
-            self.turn()?;
-            if self.state.phase == Phase::Restoring
+    fn run_loop(mut self) -> Result<(), ShimError> {
+        while !(self.shutting_down && self.init.is_none()) {
+            self.poll_once()?;
+            if self.state.phase == ContainerPhase::Restoring
                 && let Some(restore) = self.prepared.take()
             {
                 self.run_restore(restore);
             }
         }
-        if self.waiting_for_end.is_empty() {
+        if self.shutdown_waiters.is_empty() {
             self.sync_now();
         }
-        let end = Reply::Done { state: Box::new(self.state) };
+        let end = ShimReply::Done { state: Box::new(self.state) };
         // Ignore send errors: a waiter may have disconnected.
-        self.waiting_for_end.iter().for_each(|peer| drop(peer.send(&end)));
+        self.shutdown_waiters.iter().for_each(|peer| drop(peer.send(&end)));
         Ok(())
     }
 
     /// Runs one iteration of the event loop. Also called inside restore hooks, so the shim stays responsive
     /// while CRIU waits.
-    fn turn(&mut self) -> Result<(), ShimError> {
+    fn poll_once(&mut self) -> Result<(), ShimError> {
         let ready = self.wait().map_err(failed("wait for events"))?;
         // Handle the highest index first, because handling a connection may remove it from its list.
         for ready in ready.into_iter().rev() {
@@ -201,23 +202,26 @@ impl Shim {
 
     /// Blocks until an event source is ready. The caller handles the result in reverse: output before init's
     /// exit, and peers and subscribers from last to first.
-    fn wait(&self) -> io::Result<Vec<Ready>> {
-        let mut sources = vec![(Ready::Connection, PollFd::new(&self.listener, PollFlags::IN))];
+    fn wait(&self) -> io::Result<Vec<PollEvent>> {
+        let mut sources = vec![(PollEvent::Connection, PollFd::new(&self.listener, PollFlags::IN))];
         let peers = self.peers.iter().enumerate();
-        sources.extend(peers.map(|(i, peer)| (Ready::Peer(i), PollFd::new(peer, PollFlags::IN))));
+        sources.extend(peers.map(|(i, peer)| (PollEvent::Peer(i), PollFd::new(peer, PollFlags::IN))));
         // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
         let subscribers = self.subscribers.iter().enumerate();
-        sources.extend(subscribers.map(|(i, s)| (Ready::SubscriberGone(i), PollFd::new(s, PollFlags::IN))));
-        sources.push((Ready::SyncDue, PollFd::new(&self.sync, PollFlags::IN)));
-        sources.push((Ready::LeaseEnd, PollFd::new(&self.lease, PollFlags::IN)));
-        sources.extend(self.init.iter().map(|init| (Ready::InitExit, PollFd::new(init, PollFlags::IN))));
+        sources
+            .extend(subscribers.map(|(i, s)| (PollEvent::SubscriberGone(i), PollFd::new(s, PollFlags::IN))));
+        sources.push((PollEvent::SyncDue, PollFd::new(&self.sync, PollFlags::IN)));
+        sources.push((PollEvent::LeaseExpired, PollFd::new(&self.lease, PollFlags::IN)));
+        sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, PollFd::new(init, PollFlags::IN))));
         // The pager is handled before init's exit, because it may report the cause of that exit.
-        let pager = self.filling.descriptors();
-        sources.extend(pager.map(|fd| (Ready::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
-        sources.extend(self.restoring.iter().map(|criu| (Ready::CriuEnd, PollFd::new(criu, PollFlags::IN))));
-        let written = self.output.iter().map(Output::written);
-        sources.extend(written.map(|fd| (Ready::Output, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
-        let (names, mut fds): (Vec<Ready>, Vec<PollFd<'_>>) = sources.into_iter().unzip();
+        let pager = self.paging.descriptors();
+        sources.extend(pager.map(|fd| (PollEvent::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
+        sources.extend(
+            self.restoring.iter().map(|criu| (PollEvent::CriuExit, PollFd::new(criu, PollFlags::IN))),
+        );
+        let written = self.output.iter().map(ContainerIo::poll_fd);
+        sources.extend(written.map(|fd| (PollEvent::Output, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
+        let (names, mut fds): (Vec<PollEvent>, Vec<PollFd<'_>>) = sources.into_iter().unzip();
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
             polled => polled?,
@@ -226,21 +230,21 @@ impl Shim {
         Ok(ready.map(|(name, _)| name).collect())
     }
 
-    fn handle(&mut self, ready: Ready) {
+    fn handle(&mut self, ready: PollEvent) {
         match ready {
-            Ready::Output => self.on_output(),
-            Ready::Pager => self.on_pager(),
-            Ready::InitExit => self.on_init_exit(),
-            Ready::LeaseEnd => self.on_lease_end(),
-            Ready::SyncDue => self.sync_now(),
-            Ready::Peer(index) => {
+            PollEvent::Output => self.on_output(),
+            PollEvent::Pager => self.on_pager(),
+            PollEvent::InitExit => self.on_init_exit(),
+            PollEvent::LeaseExpired => self.on_lease_expired(),
+            PollEvent::SyncDue => self.sync_now(),
+            PollEvent::Peer(index) => {
                 let peer = self.peers.swap_remove(index);
                 self.on_request(peer);
             }
-            Ready::SubscriberGone(index) => drop(self.subscribers.swap_remove(index)),
-            Ready::Connection => self.on_connection(),
+            PollEvent::SubscriberGone(index) => drop(self.subscribers.swap_remove(index)),
+            PollEvent::Connection => self.on_connection(),
             // Handled by the restore hook that is waiting.
-            Ready::CriuEnd => {}
+            PollEvent::CriuExit => {}
         }
     }
 
@@ -248,7 +252,7 @@ impl Shim {
         match accept(&self.listener) {
             Ok(Some(peer)) if self.peers.len() < PEERS_MAX => self.peers.push(peer),
             Ok(_one_too_many_or_none) => {}
-            Err(cause) => complain("failed to accept a connection", &cause),
+            Err(cause) => log_error("failed to accept a connection", &cause),
         }
     }
 
@@ -256,23 +260,23 @@ impl Shim {
         if let Some(output) = &mut self.output
             && let Err(cause) = output.serve()
         {
-            complain("failed to write the log", &cause);
+            log_error("failed to write the log", &cause);
         }
     }
 
     /// Persists the container's state. A failure is only logged, since the agent can still query the shim.
-    fn record(&mut self) {
-        let final_record = self.state.phase == Phase::Exited;
+    fn persist_state(&mut self) {
+        let final_record = self.state.phase == ContainerPhase::Exited;
         let dir = if final_record { &self.dir } else { &self.run_dir };
         if let Err(error) = write_state(dir, &self.state) {
-            complain("failed to persist the state", &error);
+            log_error("failed to persist the state", &error);
         }
     }
 
     /// Sends an event to all subscribers. A subscriber that is not reading is disconnected and may
     /// resubscribe to get the current state. The event loop removes it later, because list indices must stay
     /// stable until then.
-    fn tell(&mut self, event: &Event) {
+    fn broadcast(&mut self, event: &ShimEvent) {
         for subscriber in &self.subscribers {
             if subscriber.send(event).is_err() {
                 // The subscriber may have disconnected already.
@@ -299,11 +303,11 @@ fn detach() -> io::Result<OwnedFd> {
 
 /// Raises the shim's soft `RLIMIT_NOFILE`, because the pager holds one descriptor per process with missing
 /// pages. Containers get their own limits.
-fn open_many_files() {
+fn raise_nofile_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(errno) = raised {
-        complain("failed to raise the open file limit", &errno);
+        log_error("failed to raise the open file limit", &errno);
     }
 }
 

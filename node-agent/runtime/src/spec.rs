@@ -1,6 +1,6 @@
 //! Builds an OCI runtime spec from an image configuration and a workload's overrides.
 
-use crate::cgroup::{Limits, PIDS};
+use crate::cgroup::{CgroupLimits, DEFAULT_PIDS_LIMIT};
 use std::path::{Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
@@ -15,7 +15,7 @@ use crate::security::{default_capabilities, default_masked_paths, default_readon
 
 /// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to processes
 /// migrated to it.
-const OPEN_FILES: u64 = 65_536;
+const DEFAULT_NOFILE_LIMIT: u64 = 65_536;
 
 /// Spec annotation that keeps the container's stdin open. The OCI spec has no field for this.
 pub(crate) const STDIN_ANNOTATION: &str = "dray.stdin";
@@ -24,7 +24,7 @@ const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 
 /// A workload's overrides of its image's defaults. Fields that are `None` or empty have no effect.
 #[derive(Debug, Clone, Default)]
-pub struct Overrides {
+pub struct SpecOverrides {
     /// Replaces the image's entrypoint and discards the image's arguments.
     pub entrypoint: Option<Vec<String>>,
     /// Replaces the image's arguments.
@@ -44,7 +44,7 @@ pub struct Overrides {
     /// Capabilities to drop from the defaults. `ALL` drops all of them.
     pub drop_capabilities: Vec<String>,
     /// Cgroup limits for the whole container.
-    pub limits: Limits,
+    pub limits: CgroupLimits,
     /// Per-process limits (setrlimit(2)).
     pub rlimits: Vec<PosixRlimit>,
     pub read_only_root: bool,
@@ -60,7 +60,7 @@ pub struct Overrides {
 /// Builds an idmapped bind mount of a directory that only this container uses. Its files are stored with
 /// container-side IDs.
 #[must_use]
-pub fn bind_own(source: &Path, destination: &Path, read_only: bool) -> Mount {
+pub fn bind_exclusive(source: &Path, destination: &Path, read_only: bool) -> Mount {
     let mut mount = Mount::default();
     mount.set_destination(destination.to_owned());
     mount.set_typ(Some("bind".to_owned()));
@@ -76,7 +76,7 @@ pub fn bind_own(source: &Path, destination: &Path, read_only: bool) -> Mount {
 /// world permissions apply, because `ro` does not restrict sockets, FIFOs or file leases.
 #[must_use]
 pub fn bind_shared(source: &Path, destination: &Path, read_only: bool) -> Mount {
-    let mut mount = bind_own(source, destination, read_only);
+    let mut mount = bind_exclusive(source, destination, read_only);
     let ids = (!read_only && !is_remote(source)).then_some("idmap");
     let access = if read_only { "ro" } else { "rw" };
     let options = ["bind", "nosuid", "nodev", NO_SYMLINKS, access].into_iter().chain(ids);
@@ -128,7 +128,7 @@ pub enum SpecError {
 ///
 /// # Errors
 /// Fails if `overrides` contain an unknown capability, a variable without a name, or a reserved mount point.
-pub fn build_spec(image: &ImageConfiguration, overrides: &Overrides) -> Result<Spec, SpecError> {
+pub fn build_spec(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Spec, SpecError> {
     if let Some(path) = overrides.mounts.iter().map(Mount::destination).find(|path| is_reserved(path)) {
         return Err(SpecError::Reserved(path.clone()));
     }
@@ -147,7 +147,7 @@ pub fn build_spec(image: &ImageConfiguration, overrides: &Overrides) -> Result<S
     Ok(spec)
 }
 
-fn process(image: &ImageConfiguration, overrides: &Overrides) -> Result<Process, SpecError> {
+fn process(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Process, SpecError> {
     let config = image.config().clone().unwrap_or_default();
     let mut process = Process::default();
     process.set_terminal(Some(overrides.terminal));
@@ -164,7 +164,7 @@ fn process(image: &ImageConfiguration, overrides: &Overrides) -> Result<Process,
 
 /// Combines entrypoint and arguments as Docker does: overriding the entrypoint discards the image's
 /// arguments, while overriding the arguments keeps the entrypoint.
-fn args(entrypoint: Option<&[String]>, cmd: Option<&[String]>, overrides: &Overrides) -> Vec<String> {
+fn args(entrypoint: Option<&[String]>, cmd: Option<&[String]>, overrides: &SpecOverrides) -> Vec<String> {
     let own_args = overrides.args.as_deref();
     let (head, tail) = match &overrides.entrypoint {
         Some(own) => (own.as_slice(), own_args.unwrap_or_default()),
@@ -196,7 +196,7 @@ fn mounts(own: &[Mount]) -> Vec<Mount> {
     mounts
 }
 
-fn linux(overrides: &Overrides) -> Linux {
+fn linux(overrides: &SpecOverrides) -> Linux {
     let mut linux = Linux::default();
     linux.set_resources(Some(resources(&overrides.limits)));
     linux.set_masked_paths(Some(default_masked_paths()));
@@ -206,7 +206,7 @@ fn linux(overrides: &Overrides) -> Linux {
     linux
 }
 
-fn resources(limits: &Limits) -> LinuxResources {
+fn resources(limits: &CgroupLimits) -> LinuxResources {
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let mut cpu = LinuxCpu::default();
     cpu.set_shares(limits.cpu_shares);
@@ -216,7 +216,7 @@ fn resources(limits: &Limits) -> LinuxResources {
     memory.set_limit(limits.memory_bytes.map(signed));
     memory.set_reservation(limits.memory_reservation_bytes.map(signed));
     let mut pids = LinuxPids::default();
-    pids.set_limit(signed(limits.pids.unwrap_or(PIDS)));
+    pids.set_limit(signed(limits.pids.unwrap_or(DEFAULT_PIDS_LIMIT)));
     let mut resources = LinuxResources::default();
     resources.set_cpu(Some(cpu));
     resources.set_memory(Some(memory));
@@ -226,7 +226,8 @@ fn resources(limits: &Limits) -> LinuxResources {
 
 fn rlimits(own: &[PosixRlimit]) -> Vec<PosixRlimit> {
     // Core dumps are off by default, but a process may raise its soft limit.
-    let defaults = [open_files(OPEN_FILES), rlimit(PosixRlimitType::RlimitCore, 0, libc::RLIM_INFINITY)];
+    let defaults =
+        [open_files(DEFAULT_NOFILE_LIMIT), rlimit(PosixRlimitType::RlimitCore, 0, libc::RLIM_INFINITY)];
     let missing = defaults.into_iter().filter(|default| own.iter().all(|limit| limit.typ() != default.typ()));
     own.iter().copied().chain(missing).collect()
 }
@@ -242,7 +243,7 @@ fn rlimit(kind: PosixRlimitType, soft: u64, hard: u64) -> PosixRlimit {
     limit.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
 }
 
-fn capabilities(overrides: &Overrides) -> Result<LinuxCapabilities, SpecError> {
+fn capabilities(overrides: &SpecOverrides) -> Result<LinuxCapabilities, SpecError> {
     let mut set = default_capabilities();
     for name in &overrides.drop_capabilities {
         if name.eq_ignore_ascii_case("ALL") {

@@ -28,7 +28,7 @@ pub const STATE_FILE: &str = "state.json";
 /// The lifecycle phase of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Phase {
+pub enum ContainerPhase {
     /// The shim is running but has not created the container yet.
     Empty,
     /// The namespaces exist and init is waiting for the start request.
@@ -39,13 +39,13 @@ pub enum Phase {
     Prepared,
     /// CRIU is restoring the container or waiting at a hook.
     Restoring,
-    /// The container has exited. See [`State::exit`].
+    /// The container has exited. See [`ShimState::exit`].
     Exited,
 }
 
 /// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exit {
+pub struct ContainerExit {
     /// The exit code, or 128 + the signal number if init was killed, as in a shell. 126 or 127 if the command
     /// could not be executed.
     pub code: i32,
@@ -74,10 +74,10 @@ pub struct ProcessId {
 
 /// A mount created outside the container, which CRIU treats as external.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct External {
+pub struct ExternalMount {
     /// The mount point inside the container.
     pub path: PathBuf,
-    pub backing: Backing,
+    pub backing: MountBacking,
     /// The mount's staging path in the shim's mount namespace, valid until the restore starts. Access it
     /// through `/proc/<shim>/root`.
     pub staged: Option<PathBuf>,
@@ -86,7 +86,7 @@ pub struct External {
 /// A point during a restore at which CRIU waits for the agent's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Hook {
+pub enum RestoreHook {
     /// Only init exists, in its namespaces and cgroup. The agent now connects the network namespace.
     SetupNamespaces,
     /// All processes are restored, verified and frozen, and none has run. This is the last chance to abort.
@@ -97,7 +97,7 @@ pub enum Hook {
 /// What backs an external mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Backing {
+pub enum MountBacking {
     /// A tmpfs, whose contents the agent transfers in a migration.
     Tmpfs,
     /// The `/dev` tmpfs. Only its symlinks are transferred in a migration.
@@ -112,26 +112,26 @@ pub enum Backing {
 
 /// A container's state, as stored in `state.json` and returned by the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
+pub struct ShimState {
     pub instance: InstanceId,
     pub shim: ProcessId,
-    pub phase: Phase,
-    /// The container's init process. Set from [`Phase::Created`] onward, or from the first hook of a restore.
+    pub phase: ContainerPhase,
+    /// The container's init process. Set from [`ContainerPhase::Created`] onward, or from the first hook of a restore.
     pub init: Option<ProcessId>,
     /// The inodes of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
     pub stdio: [Option<u64>; 3],
     /// The mounts created outside the container, which must be declared to CRIU as external.
-    pub externals: Vec<External>,
+    pub externals: Vec<ExternalMount>,
     /// Whether the container is frozen because its lease has expired.
     pub fenced: bool,
     /// Whether the agent controls the freezer ([`crate::Container::hold`]). While set, the shim never thaws
     /// the container.
     pub paused: bool,
     /// The hook at which CRIU is waiting for the agent's reply.
-    pub held: Option<Hook>,
+    pub held: Option<RestoreHook>,
     /// Whether a restored container is still loading memory pages. It may run meanwhile, but cannot be
     /// migrated again.
-    pub filling: bool,
+    pub loading_pages: bool,
     /// How long it took to freeze and verify a restored container, in microseconds.
     pub verified_us: u64,
     /// When the shim started creating the container, in milliseconds since the Unix epoch.
@@ -139,24 +139,24 @@ pub struct State {
     /// When the container started running on this node, in milliseconds since the Unix epoch.
     pub started_at_ms: Option<u64>,
     /// The exit status, once the container has exited.
-    pub exit: Option<Exit>,
+    pub exit: Option<ContainerExit>,
 }
 
-impl State {
+impl ShimState {
     /// Creates the initial state of a new shim.
     #[must_use]
     pub fn new(instance: InstanceId, shim: ProcessId) -> Self {
         Self {
             instance,
             shim,
-            phase: Phase::Empty,
+            phase: ContainerPhase::Empty,
             init: None,
             stdio: [None, None, None],
             externals: Vec::new(),
             fenced: false,
             paused: false,
             held: None,
-            filling: false,
+            loading_pages: false,
             verified_us: 0,
             created_at_ms: None,
             started_at_ms: None,
@@ -191,7 +191,7 @@ pub enum StateError {
 
 /// Reads an instance's persisted state, preferring the final state over the one in the run directory. `None`
 /// if neither exists.
-pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<State>, StateError> {
+pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<ShimState>, StateError> {
     for path in [instance_dir, run_dir].map(|dir| dir.join(STATE_FILE)) {
         match fs::read(&path) {
             Ok(bytes) => {
@@ -206,9 +206,9 @@ pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<S
 }
 
 /// Atomically replaces the state file in `dir`.
-pub(crate) fn write_state(dir: &Path, state: &State) -> Result<(), StateError> {
-    let bytes =
-        serde_json::to_vec(state).unwrap_or_else(|cause| unreachable!("state is always serializable: {cause}"));
+pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), StateError> {
+    let bytes = serde_json::to_vec(state)
+        .unwrap_or_else(|cause| unreachable!("state is always serializable: {cause}"));
     let path = dir.join(STATE_FILE);
     replace_file(&path, &bytes).map_err(|cause| StateError::Write { path, cause })
 }

@@ -142,7 +142,7 @@ pub(crate) struct MountAttr {
 
 /// Whether a mount attribute change is recursive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Depth {
+pub(crate) enum MountDepth {
     /// Only the given mount.
     One,
     /// The mount and all its submounts.
@@ -150,11 +150,11 @@ pub(crate) enum Depth {
 }
 
 /// Changes the attributes of mounts.
-pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: Depth) -> io::Result<()> {
+pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: MountDepth) -> io::Result<()> {
     const EMPTY: &CStr = c"";
     let flags = match depth {
-        Depth::One => libc::AT_EMPTY_PATH,
-        Depth::Tree => libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
+        MountDepth::One => libc::AT_EMPTY_PATH,
+        MountDepth::Tree => libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
     };
     // SAFETY: the path is a static C string, `attr` a live mount_attr of the size we name.
     let rc = unsafe {
@@ -186,7 +186,7 @@ pub(crate) fn install_seccomp_filter(program: BpfProgramRef<'_>) -> io::Result<(
 
 /// Limits glibc malloc to two arenas. The default is up to eight per CPU (mallopt(3)), each retaining unused
 /// memory. Call this before spawning threads.
-pub fn share_heaps() {
+pub fn limit_malloc_arenas() {
     // SAFETY: mallopt takes integers and affects only arenas created later.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
 }

@@ -5,8 +5,8 @@ mod node;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use container_runtime::{CreateError, Overrides, Refusal, RequestError, build_spec, scratch_tmpfs};
-use node::{BASE, Node, sh};
+use container_runtime::{CreateError, Refusal, RequestError, SpecOverrides, build_spec, scratch_tmpfs};
+use node::{HOST_ID_BASE, Node, sh};
 
 #[test]
 fn privileges_are_dropped() {
@@ -35,7 +35,7 @@ fn privileges_are_dropped() {
 #[test]
 fn capabilities_can_be_added_and_dropped() {
     let node = Node::new();
-    let overrides = Overrides {
+    let overrides = SpecOverrides {
         drop_capabilities: vec!["all".into()],
         add_capabilities: vec!["NET_ADMIN".into(), "cap_kill".into()],
         ..sh("grep CapEff /proc/self/status")
@@ -45,10 +45,10 @@ fn capabilities_can_be_added_and_dropped() {
 }
 
 #[test]
-fn forbidden_calls_are_refused() {
+fn seccomp_blocks_forbidden_syscalls() {
     let node = Node::new();
     // The container has the required capabilities, so only seccomp can block these syscalls.
-    let overrides = |unconfined| Overrides {
+    let overrides = |unconfined| SpecOverrides {
         add_capabilities: vec!["SYS_ADMIN".into(), "SYS_TIME".into()],
         unconfined,
         ..sh("exec 2>&1; mount -t tmpfs x /tmp && echo mounted; unshare -m true && echo unshared; true")
@@ -66,7 +66,7 @@ fn forbidden_calls_are_refused() {
 }
 
 #[test]
-fn the_kernels_files_are_hidden_or_read_only() {
+fn kernel_paths_are_masked_or_read_only() {
     let node = Node::new();
     let script = "exec 2>&1; cat /proc/keys | grep -c .; ls /sys/firmware | grep -c .; \
                   echo 1 > /proc/sys/kernel/panic; echo 1 > /proc/irq/default_smp_affinity; mkdir /sys/x; \
@@ -85,9 +85,9 @@ fn the_kernels_files_are_hidden_or_read_only() {
 }
 
 #[test]
-fn a_read_only_root_can_not_be_written_but_tmpfs_can() {
+fn read_only_root_keeps_tmpfs_writable() {
     let node = Node::new();
-    let overrides = Overrides {
+    let overrides = SpecOverrides {
         read_only_root: true,
         ..sh("exec 2>&1; echo x > /file; echo y > /dev/shm/file && cat /dev/shm/file")
     };
@@ -96,7 +96,7 @@ fn a_read_only_root_can_not_be_written_but_tmpfs_can() {
 }
 
 #[test]
-fn bind_mounts_are_mapped_and_can_be_read_only() {
+fn bind_mounts_support_idmap_and_read_only() {
     let node = Node::new();
     let data = node.dir.path().join("data");
     std::fs::create_dir(&data).expect("mkdir");
@@ -107,7 +107,7 @@ fn bind_mounts_are_mapped_and_can_be_read_only() {
         });
         serde_json::from_value(value).expect("a mount")
     };
-    let overrides = Overrides {
+    let overrides = SpecOverrides {
         mounts: vec![mount("/data", &["rbind", "idmap"]), mount("/ro", &["rbind", "ro", "idmap"])],
         ..sh("exec 2>&1; cat /data/file; echo x > /ro/file; echo new > /data/new; ls -ln /data/file")
     };
@@ -120,7 +120,7 @@ fn bind_mounts_are_mapped_and_can_be_read_only() {
 }
 
 #[test]
-fn a_hostile_image_leads_nowhere() {
+fn image_symlinks_cannot_escape_root() {
     let check = |name: &str, prepare: &dyn Fn(&Node), expected: Option<&str>| {
         let node = Node::new();
         prepare(&node);
@@ -149,9 +149,7 @@ fn a_hostile_image_leads_nowhere() {
         }
     };
     let refused = |path: &str| {
-        format!(
-            "cannot safely mount on {path}: the path is or traverses a symbolic link in the image"
-        )
+        format!("cannot safely mount on {path}: the path is or traverses a symbolic link in the image")
     };
     check("proc@1", &link("proc", "/etc"), Some(&refused("/proc")));
     check("dev@1", &link("dev", "../../../../tmp"), Some(&refused("/dev")));
@@ -162,11 +160,11 @@ fn a_hostile_image_leads_nowhere() {
 /// The shim and the exec helper hold host directories open. A working directory under `/proc/self/fd` must
 /// not reach them before the exec.
 #[test]
-fn no_working_directory_leads_to_the_node() {
+fn working_directory_cannot_escape_to_host() {
     let node = Node::new();
     symlink("/proc/self/fd", node.image().join("open")).expect("link");
     for number in 3..40 {
-        let overrides = Overrides { cwd: Some(format!("/open/{number}").into()), ..sh("pwd; ls ..") };
+        let overrides = SpecOverrides { cwd: Some(format!("/open/{number}").into()), ..sh("pwd; ls ..") };
         let bundle = node.bundle(&format!("cwd-{number}@1"), &overrides);
         let container = node.runtime.create(&bundle).expect("create");
         match container.start() {
@@ -180,14 +178,14 @@ fn no_working_directory_leads_to_the_node() {
 }
 
 #[test]
-fn devices_are_the_harmless_ones_and_belong_to_it() {
+fn only_default_devices_are_available() {
     let node = Node::new();
     let script = "exec 2>&1; ls /dev; echo x > /dev/null; dd if=/dev/zero bs=4 count=1 2>/dev/null | wc -c; mknod /dev/sda b 8 0; \
                   mknod /tmp/null c 1 3";
     for name in ["mknod", "wc"] {
         symlink("busybox", node.image().join("bin").join(name)).expect("link");
     }
-    let overrides = Overrides { add_capabilities: vec!["MKNOD".into()], ..sh(script) };
+    let overrides = SpecOverrides { add_capabilities: vec!["MKNOD".into()], ..sh(script) };
     let (_, log) = node.run(&node.bundle("dev@1", &overrides));
     assert_eq!(
         log,
@@ -214,21 +212,21 @@ fn devices_are_the_harmless_ones_and_belong_to_it() {
 }
 
 #[test]
-fn its_files_on_the_node_belong_to_nobody_else() {
+fn host_sees_mapped_owner_ids() {
     let node = Node::new();
     let bundle = node.script("owner@1", "echo x > /file; while :; do sleep 1; done");
     let container = node.start(&bundle);
     let init = container.init().expect("query the shim").expect("runs").pid();
     node::eventually("the file is written", || PathBuf::from(format!("/proc/{init}/root/file")).exists());
     let owner = |path: String| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("there"));
-    assert_eq!(owner(format!("/proc/{init}/root/file")), BASE, "host owner of the container's file");
-    assert_eq!(owner(format!("/proc/{init}")), BASE, "host owner of the container's process");
+    assert_eq!(owner(format!("/proc/{init}/root/file")), HOST_ID_BASE, "host owner of the container's file");
+    assert_eq!(owner(format!("/proc/{init}")), HOST_ID_BASE, "host owner of the container's process");
 }
 
 #[test]
-fn no_mount_covers_the_kernels_files() {
+fn rejects_mounts_on_reserved_paths() {
     let node = Node::new();
-    let at = |path: &str| Overrides { mounts: vec![scratch_tmpfs(path.as_ref(), None)], ..sh("true") };
+    let at = |path: &str| SpecOverrides { mounts: vec![scratch_tmpfs(path.as_ref(), None)], ..sh("true") };
     for (number, target) in ["/proc/sys", "/sys/kernel", "/dev", "/"].into_iter().enumerate() {
         assert!(build_spec(&Default::default(), &at(target)).is_err(), "{target}");
         symlink(target, node.image().join(number.to_string())).expect("link");
@@ -238,7 +236,7 @@ fn no_mount_covers_the_kernels_files() {
 }
 
 #[test]
-fn a_device_that_has_got_in_can_not_be_opened() {
+fn device_cgroup_blocks_unlisted_devices() {
     let node = Node::new();
     let mut bundle =
         node.script("stray@1", "exec 2>&1; for d in zero ptmx char block; do true </dev/$d; done");
@@ -260,7 +258,7 @@ fn a_device_that_has_got_in_can_not_be_opened() {
 }
 
 #[test]
-fn the_agents_core_size_is_not_inherited() {
+fn core_limit_is_not_inherited() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Core).maximum;
     setrlimit(Resource::Core, Rlimit { current: maximum, maximum }).expect("raise the limit");
@@ -269,9 +267,9 @@ fn the_agents_core_size_is_not_inherited() {
 }
 
 #[test]
-fn containers_without_limits_have_those_of_the_node() {
+fn aggregate_limits_apply_to_unlimited_containers() {
     let node = Node::new();
-    node.cgroups.cgroup().limit_together(32 << 20, 8).expect("limit");
+    node.cgroups.cgroup().set_aggregate_limits(32 << 20, 8).expect("limit");
     let (_, log) = node.run(&node.script("forks@1", "for n in 1 2 3 4 5 6 7 8 9; do sleep 99 & done"));
     assert!(log.concat().contains("can't fork"), "{log:?}");
     // With swap, memory above the limit is swapped out instead of causing an OOM kill.

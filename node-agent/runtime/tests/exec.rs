@@ -27,7 +27,7 @@ fn run(node: &Node, container: &Container, request: &ExecRequest, input: &str) -
 }
 
 #[test]
-fn a_command_sees_what_the_container_sees() {
+fn exec_shares_container_environment() {
     let node = Node::new();
     let mut bundle = node.script("idle@1", IDLE);
     bundle.user = Some("web".into());
@@ -58,7 +58,7 @@ fn a_command_sees_what_the_container_sees() {
 }
 
 #[test]
-fn a_command_counts_against_the_containers_limits() {
+fn exec_joins_cgroup_and_is_killed_on_drop() {
     let node = Node::new();
     let bundle = node.script("idle@1", IDLE);
     let container = node.start(&bundle);
@@ -72,7 +72,7 @@ fn a_command_counts_against_the_containers_limits() {
 }
 
 #[test]
-fn a_container_can_not_hold_up_whoever_runs_a_command_in_it() {
+fn container_cannot_block_exec_caller() {
     let node = Node::new();
     let bundle = node.script("stops@1", "while :; do kill -STOP -1; done");
     let container = node.start(&bundle);
@@ -83,7 +83,7 @@ fn a_container_can_not_hold_up_whoever_runs_a_command_in_it() {
 }
 
 #[test]
-fn a_command_can_have_a_terminal_and_signals() {
+fn exec_supports_terminal_and_signals() {
     let node = Node::new();
     let container = node.start(&node.script("idle@1", IDLE));
     let size = TerminalSize { rows: 33, columns: 121 };
@@ -94,12 +94,12 @@ fn a_command_can_have_a_terminal_and_signals() {
     let mut exec = container.exec(&node.runtime, &request).expect("exec");
     let Some(ExecStdio::Terminal { master }) = exec.take_stdio() else { panic!("no terminal") };
     let mut master = File::from(master);
-    let mut said = String::new();
+    let mut output = String::new();
     let mut until = |master: &mut File, wanted: &str| {
-        while !said.contains(wanted) {
+        while !output.contains(wanted) {
             let mut buffer = [0; 1024];
             let length = master.read(&mut buffer).expect("read");
-            said.push_str(&String::from_utf8_lossy(&buffer[..length]));
+            output.push_str(&String::from_utf8_lossy(&buffer[..length]));
         }
     };
     until(&mut master, "/dev/pts/0\r\n33 121\r\n");
@@ -114,7 +114,7 @@ fn a_command_can_have_a_terminal_and_signals() {
 }
 
 #[test]
-fn what_can_not_be_run_is_said_clearly() {
+fn exec_failures_have_clear_errors() {
     let node = Node::new();
     let bundle = node.script("idle@1", IDLE);
     let container = node.runtime.create(&bundle).expect("create");
@@ -139,7 +139,7 @@ fn what_can_not_be_run_is_said_clearly() {
 /// The exec helper holds host directories open, and a running container can replace any of its directories
 /// with a symlink.
 #[test]
-fn a_command_can_not_be_led_to_the_node() {
+fn exec_cannot_escape_to_host() {
     let node = Node::new();
     symlink("/proc/self/fd", node.image().join("open")).expect("link");
     let container = node.start(&node.script("idle@1", IDLE));

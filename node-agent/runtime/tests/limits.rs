@@ -2,17 +2,17 @@
 
 mod node;
 
-use container_runtime::{Controller, CpuQuota, Limits, Overrides, Usage};
+use container_runtime::{CgroupLimits, CgroupUsage, Controller, CpuQuota, SpecOverrides};
 use node::{Node, eventually, sh, wait_exit};
 
-fn limited(script: &str, limits: Limits) -> Overrides {
-    Overrides { limits, ..sh(script) }
+fn limited(script: &str, limits: CgroupLimits) -> SpecOverrides {
+    SpecOverrides { limits, ..sh(script) }
 }
 
 #[test]
-fn the_memory_limit_kills_and_is_reported() {
+fn oom_kill_is_reported() {
     let node = Node::new();
-    let limits = Limits { memory_bytes: Some(16 << 20), ..Limits::default() };
+    let limits = CgroupLimits { memory_bytes: Some(16 << 20), ..CgroupLimits::default() };
     // dd allocates one buffer of the block size.
     let overrides = limited("exec dd if=/dev/zero of=/dev/null bs=64M count=1", limits);
     let (exit, log) = node.run(&node.bundle("hog@1", &overrides));
@@ -23,18 +23,18 @@ fn the_memory_limit_kills_and_is_reported() {
 }
 
 #[test]
-fn a_child_killed_for_memory_is_reported_as_well() {
+fn child_oom_kill_is_reported() {
     let node = Node::new();
-    let limits = Limits { memory_bytes: Some(16 << 20), ..Limits::default() };
+    let limits = CgroupLimits { memory_bytes: Some(16 << 20), ..CgroupLimits::default() };
     let overrides = limited("dd if=/dev/zero of=/dev/null bs=64M count=1; exit 3", limits);
     let (exit, _) = node.run(&node.bundle("child@1", &overrides));
     assert_eq!((exit.code, exit.signal, exit.oom), (3, None, true));
 }
 
 #[test]
-fn the_process_limit_binds() {
+fn pids_limit_is_enforced() {
     let node = Node::new();
-    let limits = Limits { pids: Some(5), ..Limits::default() };
+    let limits = CgroupLimits { pids: Some(5), ..CgroupLimits::default() };
     let overrides = limited("for i in 1 2 3 4 5 6 7 8; do sleep 100 & done", limits);
     let (exit, log) = node.run(&node.bundle("fork@1", &overrides));
     assert_eq!(exit.code, 2, "{log:#?}");
@@ -42,9 +42,10 @@ fn the_process_limit_binds() {
 }
 
 #[test]
-fn the_cpu_quota_binds() {
+fn cpu_quota_is_enforced() {
     let node = Node::new();
-    let limits = Limits { cpu_quota_us: Some(20_000), cpu_shares: Some(512), ..Limits::default() };
+    let limits =
+        CgroupLimits { cpu_quota_us: Some(20_000), cpu_shares: Some(512), ..CgroupLimits::default() };
     let bundle = node.bundle("spin@1", &limited("while :; do :; done", limits));
     let container = node.start(&bundle);
     let usage = || bundle.cgroup.usage().expect("usage");
@@ -74,18 +75,24 @@ fn usage_is_accounted_and_limits_can_be_changed() {
     eventually("two processes", || usage().pids == 2);
     assert!(usage().working_set_bytes > 8 << 20, "a tmpfs can't be reclaimed");
     assert!(usage().cpu_us > 0);
-    bundle.cgroup.apply_limits(&Limits { memory_bytes: Some(64 << 20), ..Limits::default() }).expect("raise");
-    bundle.cgroup.apply_limits(&Limits { memory_bytes: Some(32 << 20), ..Limits::default() }).expect("lower");
     bundle
         .cgroup
-        .apply_limits(&Limits { memory_bytes: Some(128 << 20), ..Limits::default() })
+        .apply_limits(&CgroupLimits { memory_bytes: Some(64 << 20), ..CgroupLimits::default() })
+        .expect("raise");
+    bundle
+        .cgroup
+        .apply_limits(&CgroupLimits { memory_bytes: Some(32 << 20), ..CgroupLimits::default() })
+        .expect("lower");
+    bundle
+        .cgroup
+        .apply_limits(&CgroupLimits { memory_bytes: Some(128 << 20), ..CgroupLimits::default() })
         .expect("raise");
     container.kill_all().expect("kill");
     wait_exit(&container);
 }
 
 #[test]
-fn transfers_and_pressure_are_accounted() {
+fn io_and_pressure_are_accounted() {
     let node = Node::new();
     // More busy processes than CPUs cause CPU pressure. Direct I/O is accounted immediately.
     let script = "busybox dd if=/dev/zero of=/file bs=64k count=32 oflag=direct 2>&1; \
@@ -99,11 +106,11 @@ fn transfers_and_pressure_are_accounted() {
     container.kill_all().expect("kill");
     wait_exit(&container);
     node.runtime.delete(&bundle.instance).expect("delete");
-    assert_eq!(usage(), Usage::default(), "a deleted cgroup must report no usage");
+    assert_eq!(usage(), CgroupUsage::default(), "a deleted cgroup must report no usage");
 }
 
 #[test]
-fn open_files_are_limited_within_what_the_node_has() {
+fn nofile_is_capped_at_host_limit() {
     let node = Node::new();
     let ceiling =
         nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).expect("limit").1;
@@ -112,13 +119,13 @@ fn open_files_are_limited_within_what_the_node_has() {
     assert_eq!(log, [usual.clone(), usual]);
     let rlimit = serde_json::json!({ "type": "RLIMIT_NOFILE", "soft": 1_000_000_000, "hard": 1_000_000_000 });
     let rlimits = vec![serde_json::from_value(rlimit).expect("a limit")];
-    let overrides = Overrides { rlimits, ..sh("ulimit -n") };
+    let overrides = SpecOverrides { rlimits, ..sh("ulimit -n") };
     let (exit, log) = node.run(&node.bundle("many@1", &overrides));
     assert_eq!((exit.code, log), (0, vec![ceiling.min(1_000_000_000).to_string()]));
 }
 
 #[test]
-fn a_shim_may_open_as_many_files_as_the_node_lets_it() {
+fn shim_raises_nofile_to_hard_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("limit");
     setrlimit(Resource::RLIMIT_NOFILE, 512, hard).expect("lower our own");
@@ -134,22 +141,22 @@ fn a_shim_may_open_as_many_files_as_the_node_lets_it() {
 }
 
 #[test]
-fn its_oom_score_is_its_own() {
+fn oom_score_is_not_inherited() {
     let node = Node::new();
     std::fs::write("/proc/self/oom_score_adj", "100").expect("raise our own");
     let script = "cat /proc/self/oom_score_adj";
-    let overrides = Overrides { oom_score_adj: Some(500), ..sh(script) };
+    let overrides = SpecOverrides { oom_score_adj: Some(500), ..sh(script) };
     assert_eq!(node.run(&node.bundle("killed-first@1", &overrides)).1, ["500"]);
 }
 
 #[test]
-fn a_quota_can_be_lowered_and_put_back_while_it_runs() {
+fn cpu_quota_can_change_while_running() {
     let node = Node::new();
-    let bundle = node.bundle("throttled@1", &limited("while :; do :; done", Limits::default()));
+    let bundle = node.bundle("throttled@1", &limited("while :; do :; done", CgroupLimits::default()));
     let container = node.start(&bundle);
     let before = bundle.cgroup.cpu_quota().expect("quota");
     assert_eq!(before.quota_us, None);
-    bundle.cgroup.set_cpu_quota(CpuQuota::of_millis(100)).expect("lower it");
+    bundle.cgroup.set_cpu_quota(CpuQuota::from_millis(100)).expect("lower it");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota").cpu_millis(), Some(100));
     eventually("the container is throttled", || bundle.cgroup.usage().expect("usage").throttled_us > 100_000);
     bundle.cgroup.set_cpu_quota(before).expect("restore the quota");

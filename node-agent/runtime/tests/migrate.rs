@@ -12,17 +12,21 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use container_checkpoint::criu::Refused;
-use container_checkpoint::dump::LogLevel;
-use container_checkpoint::restore::Connections;
+use container_checkpoint::criu::HookRefusal;
+use container_checkpoint::dump::CriuLogLevel;
+use container_checkpoint::restore::TcpRestoreMode;
 use container_checkpoint::{
-    Carried, Criu, DumpHooks, DumpSpec, Fate, Freezer, Outcome, SealedStore, Store, dump,
+    Criu, DumpHooks, DumpOutcome, DumpSpec, ExcludedMemory, Freezer, PageStore, PostDumpAction, SealedStore,
+    dump,
 };
-use container_runtime::{Adopted, Bundle, Container, Event, Events, Hook, Phase, RestoreOrder, State};
+use container_runtime::{
+    Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams, ShimEvent,
+    ShimState,
+};
 use dray_linux::clock::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use node::{Node, PATIENCE, eventually, wait_exit};
+use node::{Node, TEST_TIMEOUT, eventually, wait_exit};
 
 const COUNTER: &str =
     "i=0; echo $$ > /dev/shm/pid; while :; do i=$((i+1)); echo $i; echo $i > /count; sleep 0.02; done";
@@ -38,34 +42,34 @@ impl Checkpoint {
         self.dir.path().join("images")
     }
 
-    fn order(&self) -> RestoreOrder {
-        RestoreOrder {
-            verify: container_checkpoint::verify::Verify::Everything,
+    fn restore_params(&self) -> RestoreParams {
+        RestoreParams {
+            verify: container_checkpoint::verify::VerifyMode::Everything,
             criu: Criu::find().expect("CRIU").program().to_owned(),
             images_dir: self.images(),
             log_dir: self.dir.path().to_owned(),
-            log_level: LogLevel::Errors,
-            connections: Connections::Keep,
+            log_level: CriuLogLevel::Errors,
+            connections: TcpRestoreMode::Keep,
         }
     }
 }
 
 fn criu() -> Criu {
     let mut criu = Criu::find().expect("CRIU");
-    criu.warm().expect("warm");
+    criu.warm_cache().expect("warm");
     criu
 }
 
 /// Dumps the container and kills it.
-fn take(container: &Container, bundle: &Bundle) -> Checkpoint {
-    take_without(container, bundle, &mut || Ok(Carried::new()))
+fn dump_container(container: &Container, bundle: &Bundle) -> Checkpoint {
+    dump_excluding_memory(container, bundle, &mut || Ok(ExcludedMemory::new()))
 }
 
 /// Dumps and kills the container, omitting the memory that the `frozen` callback transfers separately.
-fn take_without(
+fn dump_excluding_memory(
     container: &Container,
     bundle: &Bundle,
-    frozen: &mut dyn FnMut() -> Result<Carried, Refused>,
+    frozen: &mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>,
 ) -> Checkpoint {
     let checkpoint = Checkpoint { dir: tempfile::tempdir().expect("a directory"), memory: Cell::default() };
     std::fs::create_dir(checkpoint.images()).expect("mkdir");
@@ -79,25 +83,25 @@ fn take_without(
         logs: checkpoint.dir.path().to_owned(),
         mounts: state.externals.iter().map(|external| external.path.clone()).collect(),
         stdio: state.stdio,
-        log_level: LogLevel::Errors,
+        log_level: CriuLogLevel::Errors,
     };
     let held = &mut |_: &_| {
-        assert!(spec.freezer.open_entrance().is_err(), "exec must be locked out during a dump");
-        Fate::Kill
+        assert!(spec.freezer.lock_for_exec().is_err(), "exec must be locked out during a dump");
+        PostDumpAction::Kill
     };
     let hooks = DumpHooks { ready: &mut || Ok(()), frozen, held };
     let outcome = dump(&criu(), &spec, hooks).expect("dump");
-    assert!(matches!(outcome, Outcome::Killed { complaint: None, .. }), "{outcome:?}");
+    assert!(matches!(outcome, DumpOutcome::Killed { late_error: None, .. }), "{outcome:?}");
     assert_eq!(wait_exit(container).signal, Some(libc::SIGKILL));
     checkpoint
 }
 
 /// Dumps and kills the container, saving its memory in a page store instead of the images.
-fn take_with_store(container: &Container, bundle: &Bundle) -> Checkpoint {
-    let mut store = Store::create(&std::env::temp_dir(), 1 << 30).expect("a store");
-    let checkpoint = take_without(container, bundle, &mut || {
+fn dump_with_store(container: &Container, bundle: &Bundle) -> Checkpoint {
+    let mut store = PageStore::create(&std::env::temp_dir(), 1 << 30).expect("a store");
+    let checkpoint = dump_excluding_memory(container, bundle, &mut || {
         let pids = bundle.cgroup.pids().expect("pids");
-        let inside = |pid| memory::number_inside(pid);
+        let inside = |pid| memory::container_pid(pid);
         Ok(pids.into_iter().map(|pid| (pid, memory::take(pid, inside(pid), &mut store))).collect())
     });
     checkpoint.memory.set(Some(store.seal().expect("seal")));
@@ -111,7 +115,7 @@ fn copy(from: PathBuf, to: PathBuf) {
 
 /// Stands in for the agent's file transfer: copies the upper directory and writes a file to the staged
 /// `/dev/shm`.
-fn carry(from: &Bundle, to: &Bundle, state: &State) {
+fn transfer_files(from: &Bundle, to: &Bundle, state: &ShimState) {
     std::fs::create_dir_all(to.upper_dir()).expect("mkdir");
     copy(from.upper_dir(), to.upper_dir());
     let shm = state.externals.iter().find(|external| external.path.ends_with("shm")).expect("/dev/shm");
@@ -120,11 +124,11 @@ fn carry(from: &Bundle, to: &Bundle, state: &State) {
     std::fs::write(seen.join("carried"), "yes").expect("write");
 }
 
-fn wait_for_hook(events: &mut Events, wanted: Hook) -> i32 {
+fn wait_for_hook(events: &mut ContainerEvents, wanted: RestoreHook) -> i32 {
     loop {
-        match events.next_within(PATIENCE).expect("an event in time").expect("the shim is running") {
-            Event::Held { hook, pid } if hook == wanted => return pid,
-            Event::State { .. } | Event::Filled { .. } => {}
+        match events.next_within(TEST_TIMEOUT).expect("an event in time").expect("the shim is running") {
+            ShimEvent::Held { hook, pid } if hook == wanted => return pid,
+            ShimEvent::State { .. } | ShimEvent::PagesLoaded { .. } => {}
             other => panic!("{other:?} instead of {wanted:?}"),
         }
     }
@@ -136,42 +140,42 @@ fn restore_until(
     from: &Bundle,
     to: &Bundle,
     checkpoint: &Checkpoint,
-    wanted: Hook,
-) -> (Container, Events) {
+    wanted: RestoreHook,
+) -> (Container, ContainerEvents) {
     let container = prepare(node, from, to, checkpoint);
     let events = restore_prepared(&container, checkpoint, wanted);
     (container, events)
 }
 
 fn prepare(node: &Node, from: &Bundle, to: &Bundle, checkpoint: &Checkpoint) -> Container {
-    let container = node.runtime.prepare_restore(to, &checkpoint.order()).expect("prepare");
+    let container = node.runtime.prepare_restore(to, &checkpoint.restore_params()).expect("prepare");
     let state = container.status().expect("status");
-    assert_eq!(state.phase, Phase::Prepared);
-    carry(from, to, &state);
+    assert_eq!(state.phase, ContainerPhase::Prepared);
+    transfer_files(from, to, &state);
     container
 }
 
-fn restore_prepared(container: &Container, checkpoint: &Checkpoint, wanted: Hook) -> Events {
+fn restore_prepared(container: &Container, checkpoint: &Checkpoint, wanted: RestoreHook) -> ContainerEvents {
     let mut events = container.events().expect("events");
     match checkpoint.memory.take() {
         None => container.restore().expect("restore"),
         Some(memory) => container.restore_with(memory).expect("restore"),
     };
-    for hook in [Hook::SetupNamespaces, Hook::PostRestore] {
+    for hook in [RestoreHook::SetupNamespaces, RestoreHook::PostRestore] {
         wait_for_hook(&mut events, hook);
         if hook == wanted {
             break;
         }
-        container.answer(hook, true).expect("reply to the hook");
+        container.reply_to_hook(hook, true).expect("reply to the hook");
     }
     events
 }
 
-fn counting(node: &Node) -> (Bundle, Container) {
-    count(node, COUNTER)
+fn start_counter(node: &Node) -> (Bundle, Container) {
+    start_logging_script(node, COUNTER)
 }
 
-fn count(node: &Node, script: &str) -> (Bundle, Container) {
+fn start_logging_script(node: &Node, script: &str) -> (Bundle, Container) {
     let bundle = node.script("count-0@1", script);
     let container = node.start(&bundle);
     eventually("the container logs output", || node.log(&bundle).len() > 3);
@@ -179,49 +183,56 @@ fn count(node: &Node, script: &str) -> (Bundle, Container) {
 }
 
 #[test]
-fn a_container_goes_on_elsewhere_and_back() {
+fn container_migrates_and_returns() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_container(&container, &first);
     let counted = a.log(&first).len();
 
     let second = b.script("count-0@2", COUNTER);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
+    let (restored, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
     let pid = restored.status().expect("status").init.expect("init").pid;
     assert_eq!(second.cgroup.pids().expect("pids"), [pid], "init is in its cgroup");
-    assert!(restored.answer(Hook::PostRestore, true).is_err(), "CRIU is waiting at a different hook");
-    restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
-    wait_for_hook(&mut events, Hook::PostRestore);
+    assert!(
+        restored.reply_to_hook(RestoreHook::PostRestore, true).is_err(),
+        "CRIU is waiting at a different hook"
+    );
+    restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
+    wait_for_hook(&mut events, RestoreHook::PostRestore);
     assert_eq!(b.log(&second).len(), 0, "nothing has run");
-    restored.answer(Hook::PostRestore, true).expect("reply to the hook");
-    let event = events.next_within(PATIENCE).expect("in time");
-    assert_eq!(event, Some(Event::Restored { pid }));
+    restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+    let event = events.next_within(TEST_TIMEOUT).expect("in time");
+    assert_eq!(event, Some(ShimEvent::Restored { pid }));
     eventually("the container resumes", || b.log(&second).len() > 3);
     assert_eq!(b.log(&second)[0], (counted + 1).to_string(), "the counter must resume where it stopped");
     let carried = format!("/proc/{pid}/root/dev/shm/carried");
     assert_eq!(std::fs::read_to_string(carried).expect("the tmpfs contents were transferred"), "yes");
 
-    let back = take(&restored, &second);
+    let back = dump_container(&restored, &second);
     let third = a.script("count-0@3", COUNTER);
-    let (again, _) = restore_until(&a, &second, &third, &back, Hook::PostRestore);
-    again.answer(Hook::PostRestore, true).expect("reply to the hook");
+    let (again, _) = restore_until(&a, &second, &third, &back, RestoreHook::PostRestore);
+    again.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container resumes on the first node", || a.log(&third).len() > 3);
     again.kill_all().expect("kill");
     assert_eq!(wait_exit(&again).signal, Some(libc::SIGKILL));
 }
 
 #[test]
-fn memory_comes_from_a_store_and_goes_back() {
+fn memory_is_restored_from_page_store() {
     let (a, b) = (Node::new(), Node::new());
-    let (mut first, mut container) = counting(&a);
+    let (mut first, mut container) = start_counter(&a);
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3"), (&b, "count-0@4")] {
-        let checkpoint = take_with_store(&container, &first);
+        let checkpoint = dump_with_store(&container, &first);
         let second = node.script(name, COUNTER);
-        let (restored, mut events) = restore_until(node, &first, &second, &checkpoint, Hook::PostRestore);
+        let (restored, mut events) =
+            restore_until(node, &first, &second, &checkpoint, RestoreHook::PostRestore);
         assert_eq!(node.log(&second).len(), 0, "nothing has run");
-        restored.answer(Hook::PostRestore, true).expect("reply to the hook");
-        while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-        eventually("all pages are loaded", || !restored.status().expect("status").filling);
+        restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+        while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. }))
+        {
+        }
+        eventually("all pages are loaded", || !restored.status().expect("status").loading_pages);
         eventually("the container resumes", || node.log(&second).len() > 3);
         (first, container) = (second, restored);
     }
@@ -230,47 +241,47 @@ fn memory_comes_from_a_store_and_goes_back() {
 }
 
 #[test]
-fn a_moved_container_may_call_what_it_might_before() {
-    const ASKING: &str =
+fn migration_preserves_seccomp_filters() {
+    const UNSHARE_LOOP: &str =
         "exec 2>&1; while :; do grep ^Seccomp /proc/self/status; unshare -m true; sleep 0.02; done";
     let (a, b) = (Node::new(), Node::new());
     for node in [&a, &b] {
         symlink("busybox", node.image().join("bin/unshare")).expect("link");
     }
-    let (first, container) = count(&a, ASKING);
+    let (first, container) = start_logging_script(&a, UNSHARE_LOOP);
     let before = a.log(&first)[..3].to_vec();
     assert_eq!(
         before,
         ["Seccomp:\t2", "Seccomp_filters:\t3", "unshare: unshare(0x20000): Operation not permitted"]
     );
-    let checkpoint = take(&container, &first);
-    let second = b.script("count-0@2", ASKING);
-    let (restored, _events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
-    restored.answer(Hook::PostRestore, true).expect("reply to the hook");
+    let checkpoint = dump_container(&container, &first);
+    let second = b.script("count-0@2", UNSHARE_LOOP);
+    let (restored, _events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container calls unshare again", || b.log(&second).len() > 6);
     let after = b.log(&second);
     assert!(after.windows(3).any(|lines| lines == before), "{after:#?}");
 }
 
 /// A script that spends most of its time in the middle of an output line.
-const HALVES: &str = "i=0; while :; do i=$((i+1)); echo -n 'line '; sleep 0.02; echo $i; done";
+const PARTIAL_LINES: &str = "i=0; while :; do i=$((i+1)); echo -n 'line '; sleep 0.02; echo $i; done";
 
 #[test]
-fn a_log_goes_on_in_the_middle_of_a_line() {
+fn log_continues_mid_line() {
     let (a, b) = (Node::new(), Node::new());
-    let (mut first, mut container) = count(&a, HALVES);
-    assert!(container.put_output_aside().is_err(), "flushing must be rejected while the container runs");
+    let (mut first, mut container) = start_logging_script(&a, PARTIAL_LINES);
+    assert!(container.flush_output().is_err(), "flushing must be rejected while the container runs");
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
-        let checkpoint = take_without(&container, &first, &mut || {
-            container.put_output_aside().map_err(|error| Refused::because(error.to_string()))?;
-            Ok(Carried::new())
+        let checkpoint = dump_excluding_memory(&container, &first, &mut || {
+            container.flush_output().map_err(|error| HookRefusal::because(error.to_string()))?;
+            Ok(ExcludedMemory::new())
         });
-        let second = node.script(name, HALVES);
+        let second = node.script(name, PARTIAL_LINES);
         let restored = prepare(node, &first, &second, &checkpoint);
         copy(first.writable_dir.join("logs"), second.writable_dir.join("logs"));
-        restore_prepared(&restored, &checkpoint, Hook::PostRestore);
+        restore_prepared(&restored, &checkpoint, RestoreHook::PostRestore);
         let before = node.log(&second).len();
-        restored.answer(Hook::PostRestore, true).expect("reply to the hook");
+        restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
         eventually("the container resumes", || node.log(&second).len() > before + 3);
         for (line, number) in node.log(&second).iter().zip(1..) {
             assert_eq!(*line, format!("line {number}"));
@@ -283,16 +294,16 @@ fn a_log_goes_on_in_the_middle_of_a_line() {
 const LARGE: &str = r#"busybox awk 'BEGIN { s = "x"; while (++i < 28) s = s s; while (1) { print length(s); system("sleep 0.02") } }'"#;
 
 #[test]
-fn a_container_that_loses_its_pager_is_killed_and_says_why() {
+fn pager_crash_kills_container_with_reason() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = count(&a, LARGE);
-    let checkpoint = take_with_store(&container, &first);
+    let (first, container) = start_logging_script(&a, LARGE);
+    let checkpoint = dump_with_store(&container, &first);
     let second = b.script("count-0@2", LARGE);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
+    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     let shim = restored.status().expect("status").shim.pid;
-    restored.answer(Hook::PostRestore, true).expect("reply to the hook");
-    while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-    assert!(restored.status().expect("status").filling, "the pager must still be loading pages");
+    restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+    while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. })) {}
+    assert!(restored.status().expect("status").loading_pages, "the pager must still be loading pages");
     kill_pager_of(shim);
     let exit = wait_exit(&restored);
     assert_eq!(exit.signal, Some(libc::SIGKILL));
@@ -300,18 +311,18 @@ fn a_container_that_loses_its_pager_is_killed_and_says_why() {
 }
 
 #[test]
-fn a_pager_lost_while_held_is_a_no() {
+fn pager_crash_at_hook_aborts_restore() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = count(&a, LARGE);
-    let checkpoint = take_with_store(&container, &first);
+    let (first, container) = start_logging_script(&a, LARGE);
+    let checkpoint = dump_with_store(&container, &first);
     let second = b.script("count-0@2", LARGE);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
+    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     kill_pager_of(restored.status().expect("status").shim.pid);
-    match events.next_within(PATIENCE).expect("in time").expect("alive") {
-        Event::RestoreFailed { message } => assert!(message.contains("pager"), "{message}"),
+    match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
+        ShimEvent::RestoreFailed { message } => assert!(message.contains("pager"), "{message}"),
         other => panic!("{other:?}"),
     }
-    assert!(restored.answer(Hook::PostRestore, true).is_err());
+    assert!(restored.reply_to_hook(RestoreHook::PostRestore, true).is_err());
 }
 
 fn kill_pager_of(shim: i32) {
@@ -324,96 +335,97 @@ fn kill_pager_of(shim: i32) {
 }
 
 #[test]
-fn memory_without_a_process_is_refused() {
+fn rejects_memory_of_unknown_process() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take_with_store(&container, &first);
-    let mut wrong = Store::create(&std::env::temp_dir(), 1 << 20).expect("a store");
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_with_store(&container, &first);
+    let mut wrong = PageStore::create(&std::env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(4711, 0x1000, &[1; 4096]).expect("store");
     wrong
-        .set_carried(4711, [container_checkpoint::Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
+        .set_excluded(4711, [container_checkpoint::Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
         .expect("few");
     checkpoint.memory.set(Some(wrong.seal().expect("seal")));
     let second = b.script("count-0@2", COUNTER);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
-    restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
-    match events.next_within(PATIENCE).expect("in time").expect("alive") {
-        Event::RestoreFailed { message } => assert!(message.contains("4711"), "{message}"),
+    let (restored, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
+    restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
+    match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
+        ShimEvent::RestoreFailed { message } => assert!(message.contains("4711"), "{message}"),
         other => panic!("{other:?}"),
     }
     assert!(b.log(&second).is_empty(), "nothing has run");
 }
 
 #[test]
-fn a_restored_container_dies_with_its_shim() {
+fn restored_container_dies_with_shim() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (container, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
-    container.answer(Hook::PostRestore, true).expect("reply to the hook");
-    while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
+    let (container, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+    while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. })) {}
     let init = container.init().expect("query the shim").expect("it runs");
     let shim = container.shim().expect("query the shim").expect("it runs");
     shim.kill().expect("kill");
-    assert!(init.wait(PATIENCE).expect("wait"), "the container outlives its shim");
+    assert!(init.wait(TEST_TIMEOUT).expect("wait"), "the container outlives its shim");
 }
 
 #[test]
-fn a_no_at_the_last_moment_leaves_nothing() {
+fn abort_at_last_hook_cleans_up() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
+    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     let init = restored.init().expect("query the shim").expect("init exists");
-    restored.answer(Hook::PostRestore, false).expect("reply to the hook");
-    let event = events.next_within(PATIENCE).expect("in time").expect("alive");
-    assert!(matches!(event, Event::RestoreFailed { .. }), "{event:?}");
-    assert!(init.wait(PATIENCE).expect("wait"), "init is gone");
+    restored.reply_to_hook(RestoreHook::PostRestore, false).expect("reply to the hook");
+    let event = events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
+    assert!(matches!(event, ShimEvent::RestoreFailed { .. }), "{event:?}");
+    assert!(init.wait(TEST_TIMEOUT).expect("wait"), "init is gone");
     let state = restored.status().expect("the shim still responds");
-    assert_eq!((state.phase, state.held), (Phase::Exited, None));
+    assert_eq!((state.phase, state.held), (ContainerPhase::Exited, None));
     assert!(second.cgroup.pids().expect("pids").is_empty());
     assert!(b.log(&second).is_empty(), "nothing has run");
 }
 
 #[test]
-fn another_agent_answers_the_hook_that_one_left_behind() {
+fn new_agent_replies_to_pending_hook() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    drop(restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore));
+    drop(restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore));
     let Adopted::Live(container, state) = b.other_agent().adopt(&second.instance).expect("adopt") else {
         panic!("the shim is gone")
     };
-    assert_eq!((state.phase, state.held), (Phase::Restoring, Some(Hook::PostRestore)));
-    container.answer(Hook::PostRestore, true).expect("reply to the hook");
+    assert_eq!((state.phase, state.held), (ContainerPhase::Restoring, Some(RestoreHook::PostRestore)));
+    container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container resumes", || b.log(&second).len() > 3);
 }
 
 #[test]
-fn a_lease_that_ends_while_held_forbids_the_yes() {
+fn expired_lease_blocks_restore() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (container, _events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
+    let (container, _events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     container.lease(Some(boot_ms() + 1)).expect("lease");
     eventually("fenced", || container.status().expect("status").fenced);
-    assert!(container.answer(Hook::PostRestore, true).is_err());
+    assert!(container.reply_to_hook(RestoreHook::PostRestore, true).is_err());
     container.lease(Some(boot_ms() + 60_000)).expect("lease");
-    container.answer(Hook::PostRestore, true).expect("a renewed lease allows the restore");
+    container.reply_to_hook(RestoreHook::PostRestore, true).expect("a renewed lease allows the restore");
     eventually("the container resumes", || b.log(&second).len() > 3);
 }
 
 #[test]
-fn a_container_held_in_a_hook_can_be_deleted() {
+fn deletes_container_waiting_at_hook() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = counting(&a);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_counter(&a);
+    let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (container, _events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
+    let (container, _events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
     let init = container.init().expect("query the shim").expect("init exists");
     b.runtime.delete(&second.instance).expect("delete");
     assert!(init.wait(Duration::ZERO).expect("wait"), "init is gone");

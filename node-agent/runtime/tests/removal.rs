@@ -16,7 +16,7 @@ const DESCRIPTORS: u64 = 64;
 const STACK_BYTES: usize = 64 << 10;
 
 #[test]
-fn what_is_nested_too_deep_for_stack_and_descriptors_is_removed() {
+fn removes_tree_deeper_than_stack_and_fd_limit() {
     let home = tempfile::tempdir().expect("a directory");
     let (deep, kept) = (home.path().join("deep"), home.path().join("kept"));
     fs::create_dir_all(kept.join("below")).expect("a directory");

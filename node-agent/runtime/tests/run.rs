@@ -2,7 +2,9 @@
 
 mod node;
 
-use container_runtime::{CreateError, Overrides, Phase, Refusal, RequestError, SeedContent, SeedFile};
+use container_runtime::{
+    ContainerPhase, CreateError, Refusal, RequestError, SeedContent, SeedFile, SpecOverrides,
+};
 use node::{Node, sh};
 
 #[test]
@@ -13,7 +15,7 @@ fn exit_codes_and_signals_are_recorded() {
         let (exit, _) = node.run(&bundle);
         assert_eq!((exit.code, exit.signal, exit.oom), (code, signal, false), "{script}");
         let state = node.runtime.last_state(&bundle.instance).expect("read").expect("a record");
-        assert_eq!((state.phase, state.exit), (Phase::Exited, Some(exit)), "the record on disk");
+        assert_eq!((state.phase, state.exit), (ContainerPhase::Exited, Some(exit)), "the record on disk");
     };
     check("zero@1", "exit 0", 0, None);
     check("one@1", "exit 1", 1, None);
@@ -22,7 +24,7 @@ fn exit_codes_and_signals_are_recorded() {
 }
 
 #[test]
-fn it_is_alone_and_by_itself() {
+fn namespaces_isolate_container() {
     let node = Node::new();
     let mut overrides = sh("echo $$ /proc/[0-9]*; hostname; id; cat /proc/self/uid_map; \
                             grep -vc :/$ /proc/self/cgroup; ls /sys/class/net; grep -c . /proc/net/unix");
@@ -42,7 +44,7 @@ fn it_is_alone_and_by_itself() {
 }
 
 #[test]
-fn it_runs_as_the_user_it_is_told() {
+fn runs_as_configured_user() {
     let node = Node::new();
     let check = |name: &str, user: &str, expected: [&str; 2]| {
         let mut bundle = node.script(name, "id; echo $HOME; echo reopened > /dev/stdout");
@@ -56,9 +58,9 @@ fn it_runs_as_the_user_it_is_told() {
 }
 
 #[test]
-fn what_can_not_be_run_is_said_clearly() {
+fn exec_failures_have_clear_errors() {
     let node = Node::new();
-    let check = |name: &str, overrides: Overrides, user: Option<&str>, message: &str, code| {
+    let check = |name: &str, overrides: SpecOverrides, user: Option<&str>, message: &str, code| {
         let mut bundle = node.bundle(name, &overrides);
         bundle.user = user.map(str::to_owned);
         let refusal = match node.runtime.create(&bundle) {
@@ -70,9 +72,9 @@ fn what_can_not_be_run_is_said_clearly() {
         let exit = exit.expect("exited");
         assert_eq!((exit.code, exit.error.as_deref()), (code, Some(message)));
     };
-    let args = |args: &[&str]| Overrides {
+    let args = |args: &[&str]| SpecOverrides {
         args: Some(args.iter().map(|&arg| arg.into()).collect()),
-        ..Overrides::default()
+        ..SpecOverrides::default()
     };
     check("none@1", args(&["foo"]), None, "command not found in image: foo", 127);
     check("path@1", args(&["/bin/foo", "x"]), None, "command not found in image: /bin/foo", 127);
@@ -85,13 +87,13 @@ fn what_can_not_be_run_is_said_clearly() {
 }
 
 #[test]
-fn a_script_without_its_interpreter_fails_at_the_start() {
+fn missing_interpreter_fails_at_start() {
     let node = Node::new();
     let script = node.image().join("bin/script");
     std::fs::write(&script, "#!/bin/no-such-shell\n").expect("write");
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
-    let bundle =
-        node.bundle("script@1", &Overrides { args: Some(vec!["script".into()]), ..Overrides::default() });
+    let bundle = node
+        .bundle("script@1", &SpecOverrides { args: Some(vec!["script".into()]), ..SpecOverrides::default() });
     let container = node.runtime.create(&bundle).expect("the script exists and is executable");
     match container.start() {
         Err(RequestError::Refused(Refusal::Program { message, code: 127 })) => {
@@ -103,7 +105,7 @@ fn a_script_without_its_interpreter_fails_at_the_start() {
 }
 
 #[test]
-fn its_network_can_be_set_up_before_it_starts() {
+fn netns_exists_before_start() {
     let node = Node::new();
     let bundle = node.script("net@1", "cat /sys/class/net/lo/operstate");
     let container = node.runtime.create(&bundle).expect("create");
@@ -111,14 +113,14 @@ fn its_network_can_be_set_up_before_it_starts() {
     let own = std::fs::read_link("/proc/self/ns/net").expect("own");
     let theirs = std::fs::read_link(format!("/proc/{}/ns/net", init.pid())).expect("theirs");
     assert_ne!(own, theirs);
-    assert_eq!(container.status().expect("status").phase, Phase::Created);
+    assert_eq!(container.status().expect("status").phase, ContainerPhase::Created);
     assert!(node.log(&bundle).is_empty(), "nothing runs before the start");
     container.start().expect("start");
     assert_eq!(node::wait_exit(&container).code, 0);
 }
 
 #[test]
-fn files_are_written_into_its_own_layer() {
+fn seed_files_go_to_writable_layer() {
     let node = Node::new();
     let mut bundle = node.script("files@1", "cat /etc/hosts; ls -ln /etc/hosts /deep/er/file");
     let file = |path: &str, content: &str| SeedFile {
@@ -137,7 +139,7 @@ fn files_are_written_into_its_own_layer() {
 }
 
 #[test]
-fn the_nodes_own_user_namespace_is_possible() {
+fn runs_in_host_user_namespace() {
     let node = Node::new();
     let mut bundle =
         node.script("host@1", "cat /proc/self/uid_map; echo x > /made; grep CapEff /proc/self/status");
@@ -148,7 +150,7 @@ fn the_nodes_own_user_namespace_is_possible() {
 }
 
 #[test]
-fn layers_lie_on_top_of_each_other() {
+fn layers_stack_in_order() {
     let node = Node::new();
     let mut bundle =
         node.script("layers@1", "cat /which; ls /etc/gone /etc/passwd; echo own > /which; cat /which");
@@ -173,9 +175,10 @@ fn layers_lie_on_top_of_each_other() {
 }
 
 #[test]
-fn a_missing_working_directory_is_made_and_a_directory_of_the_image_can_be_renamed() {
+fn creates_cwd_and_renames_image_directory() {
     let node = Node::new();
-    let overrides = Overrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
+    let overrides =
+        SpecOverrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
     let bundle = node.bundle("rename@1", &overrides);
     assert_eq!(node.run(&bundle).1, ["/srv/app", "group", "passwd"]);
     // If rename(2) had failed, `mv` would have copied the files into the upper directory.

@@ -9,16 +9,16 @@ use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
 
 /// Size of a memory block, in bytes.
-const PAGE: usize = 4096;
+const MEMORY_BLOCK_BYTES: usize = 4096;
 /// Minimum, average and maximum size of an archive block, in bytes.
-const CUT: (usize, usize, usize) = (4 << 10, 16 << 10, 64 << 10);
+const ARCHIVE_BLOCK_BYTES: (usize, usize, usize) = (4 << 10, 16 << 10, 64 << 10);
 
 /// Content hash that identifies a block: the first half of its SHA-256.
-pub(super) type Hash = [u8; 16];
+pub(super) type BlockHash = [u8; 16];
 
 /// Location of a block in a checkpoint chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct BlockLocation {
     /// Position of the file in the chain: 0 is the checkpoint's own file, 1 is its base, and so on.
     pub(super) depth: u32,
     /// Index of the block within its file.
@@ -27,48 +27,50 @@ pub(super) struct Place {
 
 /// The type of checkpoint data, which determines how the data is split into blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
+pub(super) enum ContentType {
     Memory,
     Archive,
 }
 
 /// Splits data into blocks: pages for memory, content-defined chunks for archives.
-pub(super) fn cut(content: Content, data: &[u8]) -> Vec<&[u8]> {
+pub(super) fn split_blocks(content: ContentType, data: &[u8]) -> Vec<&[u8]> {
     match content {
-        Content::Memory => data.chunks(PAGE).collect(),
-        Content::Archive => {
-            let (least, usual, longest) = CUT;
+        ContentType::Memory => data.chunks(MEMORY_BLOCK_BYTES).collect(),
+        ContentType::Archive => {
+            let (least, usual, longest) = ARCHIVE_BLOCK_BYTES;
             let cuts = FastCDC::new(data, least, usual, longest);
             cuts.map(|cut| &data[cut.offset..cut.offset + cut.length]).collect()
         }
     }
 }
 
-pub(super) fn hash(block: &[u8]) -> Hash {
-    let mut hash = Hash::default();
+pub(super) fn hash(block: &[u8]) -> BlockHash {
+    let mut hash = BlockHash::default();
     hash.copy_from_slice(&digest(&SHA256, block).as_ref()[..16]);
     hash
 }
 
 /// Deduplication index: the blocks that a new checkpoint can reference instead of storing them again.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct BlockIndex {
     /// Blocks referenced by the base checkpoint.
-    base: BTreeMap<Hash, Place>,
+    base: BTreeMap<BlockHash, BlockLocation>,
     /// Blocks referenced by the new checkpoint so far.
-    used: BTreeMap<Hash, Place>,
+    used: BTreeMap<BlockHash, BlockLocation>,
 }
 
-impl Known {
+impl BlockIndex {
     /// Seeds the index from a base checkpoint, whose blocks are one file deeper in the new checkpoint's
     /// chain.
-    pub(super) fn of_base(index: impl IntoIterator<Item = (Hash, Place)>) -> Known {
-        let down = |(hash, place): (Hash, Place)| (hash, Place { depth: place.depth + 1, ..place });
-        Known { base: index.into_iter().map(down).collect(), used: BTreeMap::new() }
+    pub(super) fn from_base(index: impl IntoIterator<Item = (BlockHash, BlockLocation)>) -> BlockIndex {
+        let down = |(hash, place): (BlockHash, BlockLocation)| {
+            (hash, BlockLocation { depth: place.depth + 1, ..place })
+        };
+        BlockIndex { base: index.into_iter().map(down).collect(), used: BTreeMap::new() }
     }
 
     /// Looks up an already stored block and marks it as used.
-    pub(super) fn find(&mut self, hash: &Hash) -> Option<Place> {
+    pub(super) fn find(&mut self, hash: &BlockHash) -> Option<BlockLocation> {
         if let Some(place) = self.used.get(hash) {
             return Some(*place);
         }
@@ -78,20 +80,20 @@ impl Known {
     }
 
     /// Records a newly stored block.
-    pub(super) fn add(&mut self, hash: Hash, place: Place) {
+    pub(super) fn add(&mut self, hash: BlockHash, place: BlockLocation) {
         self.used.insert(hash, place);
     }
 
     /// Returns all blocks that the new checkpoint references.
-    pub(super) fn used(&self) -> &BTreeMap<Hash, Place> {
+    pub(super) fn used(&self) -> &BTreeMap<BlockHash, BlockLocation> {
         &self.used
     }
 }
 
 /// Run-length encodes block locations: consecutive blocks become one entry.
-pub(super) fn runs(places: impl IntoIterator<Item = Place>) -> Vec<BlockRun> {
+pub(super) fn encode_runs(places: impl IntoIterator<Item = BlockLocation>) -> Vec<BlockRun> {
     let mut runs: Vec<BlockRun> = Vec::new();
-    for Place { depth, number } in places {
+    for BlockLocation { depth, number } in places {
         match runs.last_mut() {
             Some(run) if run.depth == depth && run.first.checked_add(run.count) == Some(number) => {
                 run.count += 1
@@ -104,9 +106,9 @@ pub(super) fn runs(places: impl IntoIterator<Item = Place>) -> Vec<BlockRun> {
 
 /// Expands runs into block locations. The run lengths are untrusted, so the caller must limit how many items
 /// it takes.
-pub(super) fn places(runs: &[BlockRun]) -> impl Iterator<Item = Place> {
+pub(super) fn decode_runs(runs: &[BlockRun]) -> impl Iterator<Item = BlockLocation> {
     runs.iter().flat_map(|run| {
-        (0..run.count).map(|nth| Place { depth: run.depth, number: run.first.saturating_add(nth) })
+        (0..run.count).map(|nth| BlockLocation { depth: run.depth, number: run.first.saturating_add(nth) })
     })
 }
 
@@ -115,18 +117,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_and_places_are_the_same() {
-        let some: Vec<Place> = [(0, 3), (0, 4), (1, 5), (1, 6), (1, 9), (0, 0)]
+    fn block_runs_round_trip() {
+        let some: Vec<BlockLocation> = [(0, 3), (0, 4), (1, 5), (1, 6), (1, 9), (0, 0)]
             .into_iter()
-            .map(|(depth, number)| Place { depth, number })
+            .map(|(depth, number)| BlockLocation { depth, number })
             .collect();
-        let runs = runs(some.clone());
+        let runs = encode_runs(some.clone());
         assert_eq!(runs.len(), 4);
-        assert_eq!(places(&runs).collect::<Vec<_>>(), some);
+        assert_eq!(decode_runs(&runs).collect::<Vec<_>>(), some);
     }
 
     #[test]
-    fn what_is_inserted_changes_few_blocks() {
+    fn insertion_changes_few_blocks() {
         let mut state = 1_u64;
         let noise = std::iter::repeat_with(|| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -135,7 +137,8 @@ mod tests {
         let before: Vec<u8> = noise.take(1 << 20).collect();
         let mut after = before.clone();
         after.splice(1000..1000, [7; 5]);
-        let hashes = |data: &[u8]| cut(Content::Archive, data).into_iter().map(hash).collect::<Vec<_>>();
+        let hashes =
+            |data: &[u8]| split_blocks(ContentType::Archive, data).into_iter().map(hash).collect::<Vec<_>>();
         let (before, after) = (hashes(&before), hashes(&after));
         let new = after.iter().filter(|hash| !before.contains(hash)).count();
         assert!(after.len() > 16 && new <= 2, "{new} of {}", after.len());

@@ -9,7 +9,7 @@
 //! resist malicious files, every length is checked against a limit before memory is allocated for it.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use dray_model::checkpoint::{CheckpointFigures, Subject};
+use dray_model::checkpoint::{CheckpointStats, CheckpointSubject};
 use dray_model::ids::CheckpointName;
 use dray_model::node::Capabilities;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ use std::io::{Read, Write};
 
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
 /// The format version that this agent writes, and the only one that it reads.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 /// Maximum content size of a section, in bytes.
 pub(super) const SECTION_MAX: usize = 64 << 20;
 /// Maximum uncompressed size of the blocks in one section, in bytes.
@@ -27,7 +27,7 @@ pub(super) const ZSTD_LEVEL: i32 = 1;
 
 /// The type of a section in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum SectionKind {
     /// The [`Header`], as JSON. Always the first section.
     Header,
     /// Data blocks: `count u32 | length u32 of each block | concatenated blocks, zstd-compressed`.
@@ -41,19 +41,25 @@ pub(super) enum Kind {
     Trailer,
 }
 
-impl Kind {
+impl SectionKind {
     fn number(self) -> u8 {
         match self {
-            Kind::Header => 1,
-            Kind::Blocks => 2,
-            Kind::Recipe => 3,
-            Kind::Index => 4,
-            Kind::Trailer => 5,
+            SectionKind::Header => 1,
+            SectionKind::Blocks => 2,
+            SectionKind::Recipe => 3,
+            SectionKind::Index => 4,
+            SectionKind::Trailer => 5,
         }
     }
 
-    fn of(number: u8) -> Result<Kind> {
-        let all = [Kind::Header, Kind::Blocks, Kind::Recipe, Kind::Index, Kind::Trailer];
+    fn from_number(number: u8) -> Result<SectionKind> {
+        let all = [
+            SectionKind::Header,
+            SectionKind::Blocks,
+            SectionKind::Recipe,
+            SectionKind::Index,
+            SectionKind::Trailer,
+        ];
         let found = all.into_iter().find(|kind| kind.number() == number);
         found.with_context(|| format!("unsupported checkpoint section kind {number}"))
     }
@@ -62,11 +68,11 @@ impl Kind {
 /// First section of a checkpoint file: the checkpointed task and the requirements for restoring it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Header {
+pub(crate) struct CheckpointHeader {
     /// Name of the checkpoint at the time the file was written.
     pub(crate) name: CheckpointName,
     /// The checkpointed task.
-    pub(crate) subject: Subject,
+    pub(crate) subject: CheckpointSubject,
     /// Host UID of the container's root user on the node that wrote the file, and the start of the
     /// container's ID range.
     pub(crate) first_id: u32,
@@ -83,21 +89,21 @@ pub(crate) struct Header {
 /// Last section of a checkpoint file: metadata that is known only once the checkpoint is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Trailer {
+pub(crate) struct CheckpointTrailer {
     /// When the task was frozen, in Unix milliseconds.
     pub(crate) at_ms: u64,
     /// Statistics measured while taking the checkpoint.
-    pub(crate) figures: CheckpointFigures,
+    pub(crate) stats: CheckpointStats,
 }
 
 /// Writes the magic bytes and the format version.
-pub(super) fn write_start(out: &mut impl Write) -> std::io::Result<()> {
+pub(super) fn write_preamble(out: &mut impl Write) -> std::io::Result<()> {
     out.write_all(MAGIC)?;
     out.write_all(&VERSION.to_le_bytes())
 }
 
 /// Reads the magic bytes and the format version. Fails if the file is not a supported checkpoint.
-pub(super) fn read_start(from: &mut impl Read) -> Result<()> {
+pub(super) fn read_preamble(from: &mut impl Read) -> Result<()> {
     let (mut magic, mut version) = ([0; 8], [0; 4]);
     from.read_exact(&mut magic).context("failed to read the file signature")?;
     ensure!(&magic == MAGIC, "not a Dray checkpoint file");
@@ -110,8 +116,12 @@ pub(super) fn read_start(from: &mut impl Read) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn write_section(out: &mut impl Write, kind: Kind, content: &[u8]) -> Result<()> {
-    ensure!(content.len() <= SECTION_MAX, "checkpoint section of {} bytes exceeds the size limit", content.len());
+pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[u8]) -> Result<()> {
+    ensure!(
+        content.len() <= SECTION_MAX,
+        "checkpoint section of {} bytes exceeds the size limit",
+        content.len()
+    );
     let length = u32::try_from(content.len())?;
     let written = out
         .write_all(&[kind.number()])
@@ -122,14 +132,14 @@ pub(super) fn write_section(out: &mut impl Write, kind: Kind, content: &[u8]) ->
 }
 
 /// Reads the next section and verifies its checksum. Returns `None` at end of file.
-pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(Kind, Vec<u8>)>> {
+pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
     let mut head = [0; 9];
     match from.read(&mut head[..1])? {
         0 => return Ok(None),
         _ => from.read_exact(&mut head[1..]).context("checkpoint file is truncated")?,
     }
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = head;
-    let kind = Kind::of(kind)?;
+    let kind = SectionKind::from_number(kind)?;
     let (length, expected) = (u32::from_le_bytes([l0, l1, l2, l3]), u32::from_le_bytes([c0, c1, c2, c3]));
     ensure!(length as usize <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
     let mut content = vec![0; length as usize];
@@ -140,7 +150,7 @@ pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(Kind, Vec<u8>
     Ok(Some((kind, content)))
 }
 
-fn checksum(kind: Kind, length: u32, content: &[u8]) -> u32 {
+fn checksum(kind: SectionKind, length: u32, content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&[kind.number()]);
     hasher.update(&length.to_le_bytes());

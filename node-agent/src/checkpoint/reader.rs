@@ -1,8 +1,9 @@
 //! Reads a checkpoint file and its chain of base files.
 
-use super::blocks::{Hash, Place, places};
+use super::blocks::{BlockHash, BlockLocation, decode_runs};
 use super::format::{
-    BLOCKS_MAX, Header, Kind, SECTION_MAX, Trailer, block_lengths, read_section, read_start,
+    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind, block_lengths, read_preamble,
+    read_section,
 };
 use crate::transfer::CHUNK_BYTES;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -22,11 +23,11 @@ const CACHED_SECTIONS: usize = 16;
 
 /// One validated file of a checkpoint chain.
 #[derive(Debug)]
-struct Volume {
+struct ChainFile {
     path: PathBuf,
     file: BufReader<File>,
-    header: Header,
-    trailer: Trailer,
+    header: CheckpointHeader,
+    trailer: CheckpointTrailer,
     /// File offset of each block section, and the number of its first block.
     sections: Vec<(u64, u32)>,
     blocks: u32,
@@ -36,29 +37,29 @@ struct Volume {
 
 /// A checkpoint file together with all its base files.
 #[derive(Debug)]
-pub(crate) struct Chain {
+pub(crate) struct CheckpointChain {
     /// The checkpoint's own file first, then its base's, and so on.
-    volumes: Vec<Volume>,
-    cache: VecDeque<((usize, u64), Arc<Unpacked>)>,
+    files: Vec<ChainFile>,
+    cache: VecDeque<((usize, u64), Arc<DecodedSection>)>,
 }
 
 /// The decompressed blocks of one section.
 #[derive(Debug)]
-struct Unpacked {
+struct DecodedSection {
     /// Start offset of each block, followed by the end offset of the last block.
     starts: Vec<usize>,
     bytes: Bytes,
 }
 
-impl Volume {
-    fn open(path: &Path) -> Result<Volume> {
-        Self::look_through(path).with_context(|| format!("failed to read checkpoint file {}", path.display()))
+impl ChainFile {
+    fn open(path: &Path) -> Result<ChainFile> {
+        Self::scan(path).with_context(|| format!("failed to read checkpoint file {}", path.display()))
     }
 
     /// Reads and validates the whole file, so that nothing is restored from a corrupt checkpoint.
-    fn look_through(path: &Path) -> Result<Volume> {
+    fn scan(path: &Path) -> Result<ChainFile> {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
-        read_start(&mut file)?;
+        read_preamble(&mut file)?;
         let (mut header, mut trailer) = (None, None);
         let (mut sections, mut blocks) = (Vec::new(), 0_u32);
         let (mut recipes, mut indexes) = (Vec::new(), Vec::new());
@@ -66,32 +67,37 @@ impl Volume {
             let at = file.stream_position()?;
             let Some((kind, content)) = read_section(&mut file)? else { break };
             ensure!(trailer.is_none(), "unexpected data after the trailer");
-            ensure!(header.is_some() == (kind != Kind::Header), "header must be the first section and appear only once");
+            ensure!(
+                header.is_some() == (kind != SectionKind::Header),
+                "header must be the first section and appear only once"
+            );
             match kind {
-                Kind::Header => {
+                SectionKind::Header => {
                     header = Some(serde_json::from_slice(&content).context("failed to parse the header")?)
                 }
-                Kind::Blocks => {
+                SectionKind::Blocks => {
                     sections.push((at, blocks));
                     let count = u32::try_from(block_lengths(&content)?.0.len())?;
                     blocks = blocks.checked_add(count).context("checkpoint file has too many blocks")?;
                 }
-                Kind::Recipe => recipes.push(at),
-                Kind::Index => indexes.push(at),
-                Kind::Trailer => {
+                SectionKind::Recipe => recipes.push(at),
+                SectionKind::Index => indexes.push(at),
+                SectionKind::Trailer => {
                     trailer = Some(serde_json::from_slice(&content).context("failed to parse the trailer")?);
                 }
             }
         }
         let trailer = trailer.context("checkpoint file is incomplete: missing trailer")?;
         let header = header.context("checkpoint file has no header")?;
-        Ok(Volume { path: path.to_owned(), file, header, trailer, sections, blocks, recipes, indexes })
+        Ok(ChainFile { path: path.to_owned(), file, header, trailer, sections, blocks, recipes, indexes })
     }
 
-    fn section(&mut self, at: u64, kind: Kind) -> Result<Vec<u8>> {
+    fn section(&mut self, at: u64, kind: SectionKind) -> Result<Vec<u8>> {
         self.file.seek(SeekFrom::Start(at))?;
         let section = read_section(&mut self.file)?.filter(|(found, _)| *found == kind);
-        section.map(|(_, content)| content).with_context(|| format!("{} changed while it was being read", self.path.display()))
+        section
+            .map(|(_, content)| content)
+            .with_context(|| format!("{} changed while it was being read", self.path.display()))
     }
 
     /// Returns the file offset of the section that contains a block, and the block's index within that
@@ -99,66 +105,65 @@ impl Volume {
     fn find(&self, number: u32) -> Result<(u64, usize)> {
         ensure!(number < self.blocks, "{} has no block {number}", self.path.display());
         let after = self.sections.partition_point(|(_, first)| *first <= number);
-        let (at, first) = self.sections.get(after.wrapping_sub(1)).context("block not found in any section")?;
+        let (at, first) =
+            self.sections.get(after.wrapping_sub(1)).context("block not found in any section")?;
         Ok((*at, (number - first) as usize))
     }
 }
 
-impl Chain {
+impl CheckpointChain {
     /// Opens the files of a checkpoint chain, newest first. Fails if a file is corrupt or missing.
-    pub(crate) fn open(paths: &[PathBuf]) -> Result<Chain> {
+    pub(crate) fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
         ensure!((1..=CHAIN_MAX).contains(&paths.len()), "invalid checkpoint chain length {}", paths.len());
-        let volumes = paths.iter().map(|path| Volume::open(path)).collect::<Result<Vec<_>>>()?;
-        let last = volumes.last().map(|volume| &volume.header);
-        ensure!(
-            last.is_some_and(|header| header.base_digest.is_none()),
-            "base checkpoint file is missing"
-        );
-        Ok(Chain { volumes, cache: VecDeque::new() })
+        let files = paths.iter().map(|path| ChainFile::open(path)).collect::<Result<Vec<_>>>()?;
+        let last = files.last().map(|volume| &volume.header);
+        ensure!(last.is_some_and(|header| header.base_digest.is_none()), "base checkpoint file is missing");
+        Ok(CheckpointChain { files, cache: VecDeque::new() })
     }
 
     /// Returns the header of the newest checkpoint in the chain.
-    pub(crate) fn header(&self) -> &Header {
-        &self.volumes[0].header
+    pub(crate) fn header(&self) -> &CheckpointHeader {
+        &self.files[0].header
     }
 
     /// Returns the trailer of the newest checkpoint in the chain.
-    pub(crate) fn trailer(&self) -> &Trailer {
-        &self.volumes[0].trailer
+    pub(crate) fn trailer(&self) -> &CheckpointTrailer {
+        &self.files[0].trailer
     }
 
     /// Returns all blocks that the checkpoint references, which an incremental checkpoint can reuse.
-    pub(super) fn index(&mut self) -> Result<Vec<(Hash, Place)>> {
+    pub(super) fn index(&mut self) -> Result<Vec<(BlockHash, BlockLocation)>> {
         let mut all = Vec::new();
-        for at in self.volumes[0].indexes.clone() {
-            let content = self.volumes[0].section(at, Kind::Index)?;
-            let index = CheckpointIndex::decode(&*unpack(&content, SECTION_MAX)?)?;
+        for at in self.files[0].indexes.clone() {
+            let content = self.files[0].section(at, SectionKind::Index)?;
+            let index = CheckpointIndex::decode(&*decompress(&content, SECTION_MAX)?)?;
             let (hashes, rest) = index.hashes.as_chunks::<16>();
             let count: u64 = index.blocks.iter().map(|run| u64::from(run.count)).sum();
             ensure!(rest.is_empty() && hashes.len() as u64 == count, "checkpoint block index is malformed");
-            all.extend(hashes.iter().copied().zip(places(&index.blocks)));
+            all.extend(hashes.iter().copied().zip(decode_runs(&index.blocks)));
         }
         Ok(all)
     }
 
     /// Replays the checkpoint as the message stream that a migration source would send, in the same order.
     pub(crate) fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
-        for at in self.volumes[0].recipes.clone() {
-            let content = self.volumes[0].section(at, Kind::Recipe)?;
-            let mut recipe = Bytes::from(unpack(&content, SECTION_MAX)?);
+        for at in self.files[0].recipes.clone() {
+            let content = self.files[0].section(at, SectionKind::Recipe)?;
+            let mut recipe = Bytes::from(decompress(&content, SECTION_MAX)?);
             while !recipe.is_empty() {
-                let entry = CheckpointEntry::decode_length_delimited(&mut recipe).context("failed to decode a checkpoint entry")?;
-                to(self.fill(entry)?)?;
+                let entry = CheckpointEntry::decode_length_delimited(&mut recipe)
+                    .context("failed to decode a checkpoint entry")?;
+                to(self.rebuild_request(entry)?)?;
             }
         }
         Ok(())
     }
 
     /// Rebuilds a message by reading its payload from the blocks that the entry references.
-    fn fill(&mut self, entry: CheckpointEntry) -> Result<MigrateRequest> {
+    fn rebuild_request(&mut self, entry: CheckpointEntry) -> Result<MigrateRequest> {
         let mut request = entry.request.context("checkpoint entry has no request")?;
         let mut data = Vec::new();
-        for place in places(&entry.blocks) {
+        for place in decode_runs(&entry.blocks) {
             data.extend_from_slice(&self.block(place)?);
             ensure!(data.len() <= CHUNK_BYTES, "checkpoint entry exceeds {CHUNK_BYTES} bytes");
         }
@@ -170,41 +175,47 @@ impl Chain {
         Ok(request)
     }
 
-    fn block(&mut self, place: Place) -> Result<Bytes> {
+    fn block(&mut self, place: BlockLocation) -> Result<Bytes> {
         let depth = place.depth as usize;
-        let volume = self.volumes.get(depth).context("block refers to a base file that is not in the chain")?;
+        let volume = self.files.get(depth).context("block refers to a base file that is not in the chain")?;
         let (at, nth) = volume.find(place.number)?;
-        let unpacked = self.unpacked(depth, at)?;
+        let unpacked = self.decoded_section(depth, at)?;
         match unpacked.starts.get(nth..nth + 2) {
             Some([start, end]) => Ok(unpacked.bytes.slice(*start..*end)),
             Some(_) | None => bail!("checkpoint block not found in its section"),
         }
     }
 
-    fn unpacked(&mut self, depth: usize, at: u64) -> Result<Arc<Unpacked>> {
+    fn decoded_section(&mut self, depth: usize, at: u64) -> Result<Arc<DecodedSection>> {
         let key = (depth, at);
         if let Some((_, unpacked)) = self.cache.iter().find(|(cached, _)| *cached == key) {
             return Ok(unpacked.clone());
         }
-        let content = self.volumes[depth].section(at, Kind::Blocks)?;
+        let content = self.files[depth].section(at, SectionKind::Blocks)?;
         let (lengths, from) = block_lengths(&content)?;
         let mut starts = vec![0];
         for length in lengths {
             starts.push(starts.last().copied().unwrap_or(0) + length as usize);
         }
-        let bytes = Bytes::from(unpack(&content[from..], BLOCKS_MAX)?);
-        ensure!(starts.last() == Some(&bytes.len()), "block lengths do not match the size of the decompressed section");
-        let unpacked = Arc::new(Unpacked { starts, bytes });
+        let bytes = Bytes::from(decompress(&content[from..], BLOCKS_MAX)?);
+        ensure!(
+            starts.last() == Some(&bytes.len()),
+            "block lengths do not match the size of the decompressed section"
+        );
+        let unpacked = Arc::new(DecodedSection { starts, bytes });
         self.cache.push_front((key, unpacked.clone()));
         self.cache.truncate(CACHED_SECTIONS);
         Ok(unpacked)
     }
 }
 
-fn unpack(bytes: &[u8], most: usize) -> Result<Vec<u8>> {
+fn decompress(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
     let mut unpacked = Vec::new();
     let decoder = zstd::stream::read::Decoder::new(bytes).context("failed to create a zstd decoder")?;
-    decoder.take(most as u64 + 1).read_to_end(&mut unpacked).context("failed to decompress a checkpoint section")?;
-    ensure!(unpacked.len() <= most, "decompressed checkpoint section exceeds the size limit");
+    decoder
+        .take(max_bytes as u64 + 1)
+        .read_to_end(&mut unpacked)
+        .context("failed to decompress a checkpoint section")?;
+    ensure!(unpacked.len() <= max_bytes, "decompressed checkpoint section exceeds the size limit");
     Ok(unpacked)
 }

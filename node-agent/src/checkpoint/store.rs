@@ -17,78 +17,80 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// Extension of complete checkpoint files.
-const ENDING: &str = "dray";
+const CHECKPOINT_EXTENSION: &str = "dray";
 /// Extension of files that are still being written.
-const UNDER_WAY: &str = "new";
+const TEMP_EXTENSION: &str = "new";
 /// Extension of the file that holds a checkpoint's digest.
-const DIGEST: &str = "sha256";
+const DIGEST_EXTENSION: &str = "sha256";
 
 /// The node's directory of checkpoint files.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct CheckpointStore {
     dir: PathBuf,
     next: AtomicU64,
     /// Held while a file is renamed to its final name.
-    naming: Mutex<()>,
+    rename_lock: Mutex<()>,
 }
 
 /// Path of a temporary checkpoint file. Dropping the guard removes the file unless it has been renamed.
 #[derive(Debug)]
-pub(crate) struct Draft(PathBuf);
+pub(crate) struct TempCheckpoint(PathBuf);
 
-impl Draft {
+impl TempCheckpoint {
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for Draft {
+impl Drop for TempCheckpoint {
     fn drop(&mut self) {
         // On failure, the file is removed at the next agent start.
         let _ = remove(&self.0);
     }
 }
 
-impl Store {
+impl CheckpointStore {
     /// Opens or creates the store directory, and removes incomplete files left by a previous agent process.
-    pub(crate) fn open(dir: PathBuf) -> Result<Store> {
+    pub(crate) fn open(dir: PathBuf) -> Result<CheckpointStore> {
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         made.with_context(|| format!("failed to create {}", dir.display()))?;
         let is_left = |path: &PathBuf| match path.extension().and_then(OsStr::to_str) {
-            Some(UNDER_WAY) => true,
+            Some(TEMP_EXTENSION) => true,
             // Orphaned digest: the agent was killed before renaming the checkpoint, or after removing it.
-            Some(DIGEST) => !path.with_extension(ENDING).exists(),
+            Some(DIGEST_EXTENSION) => !path.with_extension(CHECKPOINT_EXTENSION).exists(),
             Some(_) | None => false,
         };
-        entries(&dir)?
-            .filter(is_left)
-            .try_for_each(|path| remove(&path).with_context(|| format!("failed to remove {}", path.display())))?;
-        Ok(Store { dir, next: AtomicU64::new(1), naming: Mutex::default() })
+        entries(&dir)?.filter(is_left).try_for_each(|path| {
+            remove(&path).with_context(|| format!("failed to remove {}", path.display()))
+        })?;
+        Ok(CheckpointStore { dir, next: AtomicU64::new(1), rename_lock: Mutex::default() })
     }
 
     pub(crate) fn path(&self, name: &CheckpointName) -> PathBuf {
-        self.dir.join(format!("{name}.{ENDING}"))
+        self.dir.join(format!("{name}.{CHECKPOINT_EXTENSION}"))
     }
 
     fn digest_path(&self, name: &CheckpointName) -> PathBuf {
-        self.dir.join(format!("{name}.{DIGEST}"))
+        self.dir.join(format!("{name}.{DIGEST_EXTENSION}"))
     }
 
     /// Allocates a temporary path for a new checkpoint file.
-    pub(crate) fn draft(&self) -> Draft {
-        Draft(self.dir.join(format!("{}.{UNDER_WAY}", self.next.fetch_add(1, Ordering::Relaxed))))
+    pub(crate) fn temp_file(&self) -> TempCheckpoint {
+        TempCheckpoint(
+            self.dir.join(format!("{}.{TEMP_EXTENSION}", self.next.fetch_add(1, Ordering::Relaxed))),
+        )
     }
 
     /// Renames a complete file to its final name, replacing any existing checkpoint. `file` describes the new
     /// file.
-    pub(crate) fn adopt(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
-        let _turn = self.naming.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn commit(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
+        let _turn = self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.put(path, name, file).with_context(|| format!("failed to store {}", self.path(name).display()))
     }
 
     /// Renames a complete file to its final name. Fails if the checkpoint already exists.
-    pub(crate) fn adopt_new(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
-        let _turn = self.naming.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn commit_new(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
+        let _turn = self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner);
         ensure!(!self.path(name).exists(), "checkpoint {name} already exists on this node");
         self.put(path, name, file).with_context(|| format!("failed to store {}", self.path(name).display()))
     }
@@ -108,8 +110,8 @@ impl Store {
 
     /// Lists the checkpoints with their digests.
     pub(crate) fn list(&self) -> Result<BTreeMap<CheckpointName, String>> {
-        let files =
-            entries(&self.dir)?.filter(|path| path.extension().is_some_and(|ending| ending == ENDING));
+        let files = entries(&self.dir)?
+            .filter(|path| path.extension().is_some_and(|ending| ending == CHECKPOINT_EXTENSION));
         let names = files.filter_map(|path| path.file_stem()?.to_str()?.parse::<CheckpointName>().ok());
         // Skip files without a digest; they will be fetched again.
         Ok(names

@@ -1,19 +1,19 @@
-use super::format::{Kind, read_section, read_start};
+use super::format::{SectionKind, read_preamble, read_section};
 use super::store::describe;
 use super::writer::INDEX_BLOCKS;
 use super::*;
 use bytes::Bytes;
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Subject};
+use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{MigrateChunk, MigrateEnd, MigratePages, MigrateRequest, PageRun};
 use std::path::{Path, PathBuf};
 
-fn subject() -> Subject {
+fn subject() -> CheckpointSubject {
     let spec = serde_json::json!({
         "kind": "service", "replicas": 1,
         "template": {"containers": [{"name": "main", "image": "redis:7"}]},
     });
-    Subject {
+    CheckpointSubject {
         task: "redis-0".parse().unwrap(),
         labels: Default::default(),
         spec: serde_json::from_value(spec).unwrap(),
@@ -24,8 +24,8 @@ fn subject() -> Subject {
     }
 }
 
-fn header(base: Option<&str>) -> Header {
-    Header {
+fn header(base: Option<&str>) -> CheckpointHeader {
+    CheckpointHeader {
         name: "first".parse().unwrap(),
         subject: subject(),
         first_id: 65_536,
@@ -36,9 +36,9 @@ fn header(base: Option<&str>) -> Header {
     }
 }
 
-const TRAILER: Trailer = Trailer {
+const TRAILER: CheckpointTrailer = CheckpointTrailer {
     at_ms: 5,
-    figures: CheckpointFigures { memory_bytes: 1, content_bytes: 2, freeze_us: 3, took_us: 4 },
+    stats: CheckpointStats { memory_bytes: 1, content_bytes: 2, freeze_us: 3, took_us: 4 },
 };
 
 fn noise(seed: u64, bytes: usize) -> Bytes {
@@ -70,8 +70,13 @@ fn task(changed: u64) -> Vec<MigrateRequest> {
     messages.map(|message| MigrateRequest { message: Some(message) }).collect()
 }
 
-fn write(path: &Path, header: &Header, base: Option<&mut Chain>, messages: &[MigrateRequest]) -> u64 {
-    let mut writer = Writer::create(path, header, base).unwrap();
+fn write(
+    path: &Path,
+    header: &CheckpointHeader,
+    base: Option<&mut CheckpointChain>,
+    messages: &[MigrateRequest],
+) -> u64 {
+    let mut writer = CheckpointWriter::create(path, header, base).unwrap();
     messages.iter().try_for_each(|message| writer.put(message.clone())).unwrap();
     writer.finish(&TRAILER).unwrap();
     std::fs::metadata(path).unwrap().len()
@@ -79,39 +84,39 @@ fn write(path: &Path, header: &Header, base: Option<&mut Chain>, messages: &[Mig
 
 fn replayed(paths: &[PathBuf]) -> Result<Vec<MigrateRequest>> {
     let mut all = Vec::new();
-    Chain::open(paths)?.replay(&mut |message| {
+    CheckpointChain::open(paths)?.replay(&mut |message| {
         all.push(message);
         Ok(())
     })?;
     Ok(all)
 }
 
-fn sections(path: &Path, kind: Kind) -> usize {
+fn sections(path: &Path, kind: SectionKind) -> usize {
     let mut file = std::io::BufReader::new(std::fs::File::open(path).unwrap());
-    read_start(&mut file).unwrap();
+    read_preamble(&mut file).unwrap();
     let all = std::iter::from_fn(|| read_section(&mut file).unwrap());
     all.filter(|(found, _)| *found == kind).count()
 }
 
 #[test]
-fn what_was_put_in_comes_out() {
+fn checkpoint_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     write(&path, &header(None), None, &task(0));
     assert_eq!(replayed(std::slice::from_ref(&path)).unwrap(), task(0));
-    let chain = Chain::open(&[path]).unwrap();
+    let chain = CheckpointChain::open(&[path]).unwrap();
     assert_eq!((chain.header(), chain.trailer()), (&header(None), &TRAILER));
 }
 
 #[test]
-fn an_increment_has_what_changed_only() {
+fn incremental_checkpoint_stores_only_changes() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let full = write(&path("a"), &header(None), None, &task(0));
-    let mut base = Chain::open(&[path("a")]).unwrap();
+    let mut base = CheckpointChain::open(&[path("a")]).unwrap();
     let less = write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &task(3));
     assert!(less < full / 20, "{less} of {full}");
-    let mut base = Chain::open(&[path("b"), path("a")]).unwrap();
+    let mut base = CheckpointChain::open(&[path("b"), path("a")]).unwrap();
     let least = write(&path("c"), &header(Some("sha256:b")), Some(&mut base), &task(3));
     assert!(least < less, "{least} of {less}");
     assert_eq!(replayed(&[path("b"), path("a")]).unwrap(), task(3));
@@ -121,7 +126,7 @@ fn an_increment_has_what_changed_only() {
 }
 
 #[test]
-fn a_long_index_is_cut_into_sections() {
+fn large_index_spans_sections() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     // Use tiny pages to get many blocks cheaply.
@@ -132,16 +137,20 @@ fn a_long_index_is_cut_into_sections() {
     });
     let messages: Vec<_> = memory.map(|message| MigrateRequest { message: Some(message) }).collect();
     write(&path("a"), &header(None), None, &messages);
-    assert_eq!(sections(&path("a"), Kind::Index), 2);
+    assert_eq!(sections(&path("a"), SectionKind::Index), 2);
     // An incremental checkpoint reuses the blocks of both index sections.
-    let mut base = Chain::open(&[path("a")]).unwrap();
+    let mut base = CheckpointChain::open(&[path("a")]).unwrap();
     write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &messages);
     assert_eq!(replayed(&[path("b"), path("a")]).unwrap(), messages);
-    assert_eq!(sections(&path("b"), Kind::Blocks), 0, "incremental checkpoint stored duplicate blocks");
+    assert_eq!(
+        sections(&path("b"), SectionKind::Blocks),
+        0,
+        "incremental checkpoint stored duplicate blocks"
+    );
 }
 
 #[test]
-fn what_is_damaged_is_refused() {
+fn corrupt_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     write(&path, &header(None), None, &task(0));
@@ -161,20 +170,20 @@ fn what_is_damaged_is_refused() {
 }
 
 #[test]
-fn a_store_has_what_is_complete() {
+fn store_keeps_only_complete_files() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path().join("checkpoints")).unwrap();
+    let store = CheckpointStore::open(dir.path().join("checkpoints")).unwrap();
     let name = "first".parse().unwrap();
-    let draft = store.draft();
+    let draft = store.temp_file();
     write(draft.path(), &header(None), None, &task(0));
     let file = describe(draft.path(), 5).unwrap();
-    store.adopt(draft.path(), &name, &file).unwrap();
+    store.commit(draft.path(), &name, &file).unwrap();
     assert_eq!(file.size_bytes, std::fs::metadata(store.path(&name)).unwrap().len());
     // Leftovers of a killed agent.
     for left in ["7.new", "half.sha256"] {
         std::fs::write(dir.path().join("checkpoints").join(left), b"half").unwrap();
     }
-    let store = Store::open(dir.path().join("checkpoints")).unwrap();
+    let store = CheckpointStore::open(dir.path().join("checkpoints")).unwrap();
     assert_eq!(store.list().unwrap(), [(name.clone(), file.digest)].into());
     assert_eq!(std::fs::read_dir(dir.path().join("checkpoints")).unwrap().count(), 2);
     store.remove(&name).unwrap();
@@ -182,15 +191,15 @@ fn a_store_has_what_is_complete() {
 }
 
 #[test]
-fn a_draft_goes_and_what_comes_unasked_takes_no_other_file_s_place() {
+fn commit_new_never_overwrites_and_removes_temp_file() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path().to_owned()).unwrap();
+    let store = CheckpointStore::open(dir.path().to_owned()).unwrap();
     let name = "first".parse().unwrap();
     let file = |digest: &str| CheckpointFile { digest: digest.into(), size_bytes: 1, at_ms: 5 };
     for (digest, is_named) in [("sha256:a", true), ("sha256:b", false)] {
-        let draft = store.draft();
+        let draft = store.temp_file();
         std::fs::write(draft.path(), digest).unwrap();
-        assert_eq!(store.adopt_new(draft.path(), &name, &file(digest)).is_ok(), is_named, "{digest}");
+        assert_eq!(store.commit_new(draft.path(), &name, &file(digest)).is_ok(), is_named, "{digest}");
     }
     assert_eq!(store.list().unwrap(), [(name.clone(), "sha256:a".to_owned())].into());
     assert_eq!(std::fs::read_to_string(store.path(&name)).unwrap(), "sha256:a");
@@ -198,11 +207,11 @@ fn a_draft_goes_and_what_comes_unasked_takes_no_other_file_s_place() {
 }
 
 #[test]
-fn a_file_of_another_format_is_refused_with_both_formats() {
+fn unsupported_format_error_names_both_versions() {
     let dir = tempfile::tempdir().unwrap();
     let (path, old) = (dir.path().join("old"), b"DRAYCKPT\x01\0\0\0sections");
     std::fs::write(&path, old).unwrap();
-    let refused = format!("{:#}", Chain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
+    let refused = format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
     assert!(refused.contains("has format 1, and this agent supports only format 3"), "{refused}");
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }

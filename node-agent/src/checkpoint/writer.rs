@@ -1,8 +1,10 @@
 //! Writes a migration stream to a checkpoint file.
 
-use super::blocks::{Content, Known, Place, cut, hash, runs};
-use super::format::{BLOCKS_MAX, Header, Kind, Trailer, ZSTD_LEVEL, write_section, write_start};
-use super::reader::Chain;
+use super::blocks::{BlockIndex, BlockLocation, ContentType, encode_runs, hash, split_blocks};
+use super::format::{
+    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL, write_preamble, write_section,
+};
+use super::reader::CheckpointChain;
 use super::store::create;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
@@ -22,9 +24,9 @@ pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
 /// Writer of a checkpoint file.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct CheckpointWriter {
     file: std::io::BufWriter<File>,
-    known: Known,
+    index: BlockIndex,
     lengths: Vec<u32>,
     blocks: Vec<u8>,
     next: u32,
@@ -32,20 +34,24 @@ pub(crate) struct Writer {
     content_bytes: u64,
 }
 
-impl Writer {
+impl CheckpointWriter {
     /// Creates a checkpoint file at `path`, which must not exist. With a base, only blocks that the base
     /// lacks are stored.
-    pub(crate) fn create(path: &Path, header: &Header, base: Option<&mut Chain>) -> Result<Writer> {
+    pub(crate) fn create(
+        path: &Path,
+        header: &CheckpointHeader,
+        base: Option<&mut CheckpointChain>,
+    ) -> Result<CheckpointWriter> {
         let mut file = std::io::BufWriter::new(create(path)?);
-        write_start(&mut file)?;
-        write_section(&mut file, Kind::Header, &serde_json::to_vec(header)?)?;
-        let known = match base {
-            Some(base) => Known::of_base(base.index()?),
-            None => Known::default(),
+        write_preamble(&mut file)?;
+        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(header)?)?;
+        let index = match base {
+            Some(base) => BlockIndex::from_base(base.index()?),
+            None => BlockIndex::default(),
         };
-        Ok(Writer {
+        Ok(CheckpointWriter {
             file,
-            known,
+            index,
             lengths: Vec::new(),
             blocks: Vec::new(),
             next: 0,
@@ -57,8 +63,12 @@ impl Writer {
     /// Appends a message of the migration stream. The payload must be uncompressed.
     pub(crate) fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
-            Some(Message::Pages(pages)) => self.content(Content::Memory, pages.coding, &mut pages.data)?,
-            Some(Message::Chunk(chunk)) => self.content(Content::Archive, chunk.coding, &mut chunk.data)?,
+            Some(Message::Pages(pages)) => {
+                self.content(ContentType::Memory, pages.coding, &mut pages.data)?
+            }
+            Some(Message::Chunk(chunk)) => {
+                self.content(ContentType::Archive, chunk.coding, &mut chunk.data)?
+            }
             Some(
                 Message::Start(_)
                 | Message::End(_)
@@ -72,31 +82,34 @@ impl Writer {
             ) => Vec::new(),
             None => bail!("empty migration message"),
         };
-        let entry = CheckpointEntry { request: Some(request), blocks: runs(blocks) };
+        let entry = CheckpointEntry { request: Some(request), blocks: encode_runs(blocks) };
         entry.encode_length_delimited(&mut self.recipe)?;
         if self.recipe.len() >= RECIPE_BYTES { self.flush_recipe() } else { Ok(()) }
     }
 
-    fn content(&mut self, content: Content, coding: i32, data: &mut Bytes) -> Result<Vec<Place>> {
+    fn content(&mut self, content: ContentType, coding: i32, data: &mut Bytes) -> Result<Vec<BlockLocation>> {
         if coding != i32::from(Coding::Raw) {
             bail!("checkpoint payload must be uncompressed");
         }
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
-        cut(content, &data).into_iter().map(|block| self.block(block)).collect()
+        split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()
     }
 
-    fn block(&mut self, block: &[u8]) -> Result<Place> {
+    fn block(&mut self, block: &[u8]) -> Result<BlockLocation> {
         let hash = hash(block);
-        if let Some(place) = self.known.find(&hash) {
+        if let Some(place) = self.index.find(&hash) {
             return Ok(place);
         }
-        let place = Place { depth: 0, number: self.next };
+        let place = BlockLocation { depth: 0, number: self.next };
         self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
-        self.known.add(hash, place);
+        self.index.add(hash, place);
         self.lengths.push(u32::try_from(block.len())?);
         self.blocks.extend_from_slice(block);
-        debug_assert!(self.blocks.len() <= BLOCKS_MAX, "block section must be flushed before it exceeds the limit");
+        debug_assert!(
+            self.blocks.len() <= BLOCKS_MAX,
+            "block section must be flushed before it exceeds the limit"
+        );
         if self.blocks.len() >= BLOCKS_BYTES {
             self.flush_blocks()?;
         }
@@ -109,15 +122,18 @@ impl Writer {
         }
         let mut content = u32::try_from(self.lengths.len())?.to_le_bytes().to_vec();
         content.extend(self.lengths.drain(..).flat_map(u32::to_le_bytes));
-        content.extend(zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("failed to compress checkpoint blocks")?);
+        content.extend(
+            zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("failed to compress checkpoint blocks")?,
+        );
         self.blocks.clear();
-        write_section(&mut self.file, Kind::Blocks, &content)
+        write_section(&mut self.file, SectionKind::Blocks, &content)
     }
 
     fn flush_recipe(&mut self) -> Result<()> {
-        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL).context("failed to compress the checkpoint recipe")?;
+        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL)
+            .context("failed to compress the checkpoint recipe")?;
         self.recipe.clear();
-        write_section(&mut self.file, Kind::Recipe, &content)
+        write_section(&mut self.file, SectionKind::Recipe, &content)
     }
 
     /// Syncs the data written so far to disk, to shorten the final sync.
@@ -134,23 +150,27 @@ impl Writer {
     }
 
     /// Writes the remaining sections and syncs the file to disk.
-    pub(crate) fn finish(mut self, trailer: &Trailer) -> Result<()> {
+    pub(crate) fn finish(mut self, trailer: &CheckpointTrailer) -> Result<()> {
         self.flush_blocks()?;
         self.flush_recipe()?;
         self.write_index()?;
-        write_section(&mut self.file, Kind::Trailer, &serde_json::to_vec(trailer)?)?;
-        self.file.flush().and_then(|()| self.file.get_ref().sync_all()).context("failed to sync the checkpoint file")
+        write_section(&mut self.file, SectionKind::Trailer, &serde_json::to_vec(trailer)?)?;
+        self.file
+            .flush()
+            .and_then(|()| self.file.get_ref().sync_all())
+            .context("failed to sync the checkpoint file")
     }
 
     fn write_index(&mut self) -> Result<()> {
-        let used: Vec<_> = self.known.used().iter().collect();
+        let used: Vec<_> = self.index.used().iter().collect();
         for some in used.chunks(INDEX_BLOCKS) {
             let index = CheckpointIndex {
                 hashes: some.iter().flat_map(|(hash, _)| **hash).collect(),
-                blocks: runs(some.iter().map(|(_, place)| **place)),
+                blocks: encode_runs(some.iter().map(|(_, place)| **place)),
             };
-            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL).context("failed to compress the checkpoint index")?;
-            write_section(&mut self.file, Kind::Index, &content)?;
+            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL)
+                .context("failed to compress the checkpoint index")?;
+            write_section(&mut self.file, SectionKind::Index, &content)?;
         }
         Ok(())
     }

@@ -1,40 +1,43 @@
 //! Fetches an image from another node, downloading only the layers that are missing locally.
 
 use super::Images;
-use super::layers::{Fetch, Origin, Peer};
-use super::progress::Progress;
+use super::layers::{ImageFetch, LayerOrigin, Peer};
+use super::progress::ProgressTracker;
 use anyhow::{Context as _, Result, ensure};
-use container_image::{Digest, Documents, MAX_DOCUMENT_BYTES, Manifest, Platform, Reference};
+use container_image::{
+    Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, ManifestOrIndex, Platform,
+};
 use tokio_stream::StreamExt;
 
 /// Fetches an image from the agent at address `holder`. `reference` must include the image's digest.
 pub(super) async fn fetch(
     images: &Images,
     holder: &str,
-    reference: &Reference,
-    progress: &Progress,
+    reference: &ImageReference,
+    progress: &ProgressTracker,
 ) -> Result<()> {
     let digest = reference.digest().context("image reference has no digest")?;
     let peer = Peer::new(&images.machine, holder)?;
     let documents = documents(&peer, digest).await?;
-    let (origins, unpack) = (&[Origin::Node(peer)], is_run_here(images, digest));
-    Fetch { machine: &images.machine, origins, progress, unpack }
+    let (origins, unpack) = (&[LayerOrigin::Node(peer)], is_used_locally(images, digest));
+    ImageFetch { machine: &images.machine, origins, progress, unpack }
         .run(reference, &documents.image(digest)?, documents)
         .await
 }
 
 /// Whether the image is used by a task that is assigned or migrating to this node.
-fn is_run_here(images: &Images, digest: &Digest) -> bool {
+fn is_used_locally(images: &Images, digest: &Digest) -> bool {
     let assignment = images.node.assignment();
     let tasks =
         assignment.tasks.values().chain(assignment.migrations.values().map(|migration| &migration.task));
     tasks.flat_map(|task| &task.template.containers).any(|container| container.image.ends_with(digest.hex()))
 }
 
-async fn documents(peer: &Peer, digest: &Digest) -> Result<Documents> {
-    let mut documents = Documents::default();
-    let mut manifest: Manifest = serde_json::from_slice(&document(peer, digest, &mut documents).await?)?;
-    if let Some(chosen) = manifest.choose(&Platform::host())? {
+async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
+    let mut documents = ImageDocuments::default();
+    let mut manifest: ManifestOrIndex =
+        serde_json::from_slice(&document(peer, digest, &mut documents).await?)?;
+    if let Some(chosen) = manifest.select_platform(&Platform::host())? {
         manifest = serde_json::from_slice(&document(peer, &chosen.digest, &mut documents).await?)?;
     }
     let config = manifest.config.context("image manifest has no config")?;
@@ -47,7 +50,7 @@ async fn documents(peer: &Peer, digest: &Digest) -> Result<Documents> {
 }
 
 /// Fetches an image index, manifest or config, verifies its digest, and adds it to `documents`.
-async fn document(peer: &Peer, digest: &Digest, documents: &mut Documents) -> Result<Vec<u8>> {
+async fn document(peer: &Peer, digest: &Digest, documents: &mut ImageDocuments) -> Result<Vec<u8>> {
     let (mut chunks, mut bytes) = (peer.open(digest).await?, Vec::new());
     while let Some(chunk) = chunks.try_next().await? {
         bytes.extend_from_slice(&chunk);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Transfer progress of one image. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Progress(Arc<Mutex<Counts>>);
+pub(crate) struct ProgressTracker(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -17,9 +17,9 @@ struct Counts {
     notes: Vec<String>,
 }
 
-impl Progress {
+impl ProgressTracker {
     /// Returns the bytes transferred so far and the expected total.
-    pub(crate) fn now(&self) -> ImageProgress {
+    pub(crate) fn snapshot(&self) -> ImageProgress {
         let counts = self.0.lock();
         ImageProgress { done_bytes: counts.blobs.values().sum(), total_bytes: counts.total_bytes }
     }
@@ -30,14 +30,14 @@ impl Progress {
     }
 
     /// Resets the progress and sets the expected total.
-    pub(super) fn expect(&self, total_bytes: u64) {
+    pub(super) fn reset(&self, total_bytes: u64) {
         let mut counts = self.0.lock();
         counts.total_bytes = total_bytes;
         counts.blobs.clear();
     }
 
     /// Sets the number of bytes transferred so far for one blob.
-    pub(super) fn count(&self, blob: &Digest, bytes: u64) {
+    pub(super) fn set_transferred(&self, blob: &Digest, bytes: u64) {
         self.0.lock().blobs.insert(blob.clone(), bytes);
     }
 

@@ -1,13 +1,13 @@
 //! Pulls an image at a user's request. A mirror or the registry resolves the reference; layers are downloaded
 //! from other nodes where possible.
 
-use super::layers::{Fetch, Origin, Peer};
-use super::progress::Progress;
-use super::registry::{advise, open};
+use super::layers::{ImageFetch, LayerOrigin, Peer};
+use super::progress::ProgressTracker;
+use super::registry::{open, with_hint};
 use super::{Images, refresh};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_image::{Documents, Image, Platform, PlatformError, Reference};
-use container_registry::{Fetched, Keys, RegistryError, Repository, close_tags};
+use container_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
+use container_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
 use dray_proto::v1 as wire;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,37 +16,37 @@ use std::time::Duration;
 /// and `clusterctl apply` may pull more images before it creates the workload.
 const UNUSED_DIGEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Timeout for listing a repository's tags to suggest similar ones in a "tag not found" error.
-const CLOSE_TAGS_TIMEOUT: Duration = Duration::from_secs(10);
+const TAG_SUGGESTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A parsed and validated pull request.
-struct Wanted {
-    reference: Reference,
+struct PullSpec {
+    reference: ImageReference,
     platform: Platform,
-    keys: Option<Keys>,
+    keys: Option<TrustedKeys>,
 }
 
 /// Pulls and unpacks an image.
 pub(crate) async fn pull(
     images: &Images,
-    order: &wire::PullOrder,
-    progress: &Progress,
+    order: &wire::NodePullRequest,
+    progress: &ProgressTracker,
 ) -> Result<wire::Image> {
-    let wanted = Wanted::of(order)?;
-    let reading = |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.reading(&source.name)));
+    let wanted = PullSpec::parse(order)?;
+    let reading = |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
     let repositories = order.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
     let (first, (image, documents)) = resolve_first(&repositories, &wanted, progress).await?;
-    let peers = order.peers.iter().map(|address| Peer::new(&images.machine, address).map(Origin::Node));
+    let peers = order.peers.iter().map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
     let mut origins = peers.collect::<Result<Vec<_>>>()?;
-    origins.extend(repositories.into_iter().skip(first).map(Origin::Registry));
-    let Wanted { reference, .. } = wanted;
-    let _sweep = images.sweep_afterwards();
-    Fetch { machine: &images.machine, origins: &origins, progress, unpack: true }
+    origins.extend(repositories.into_iter().skip(first).map(LayerOrigin::Registry));
+    let PullSpec { reference, .. } = wanted;
+    let _sweep = images.gc_guard();
+    ImageFetch { machine: &images.machine, origins: &origins, progress, unpack: true }
         .run(&reference, &image, documents)
         .await?;
     let pinned = reference.pinned(&image.manifest).to_string();
     match reference.digest() {
-        Some(_) => images.expected.expect_within(pinned, UNUSED_DIGEST_TIMEOUT),
-        None => images.expected.expect(pinned),
+        Some(_) => images.pending_imports.insert_with_timeout(pinned, UNUSED_DIGEST_TIMEOUT),
+        None => images.pending_imports.insert(pinned),
     }
     refresh(images).await;
     tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
@@ -54,15 +54,15 @@ pub(crate) async fn pull(
     Ok(wire::Image { reference: reference.to_string(), digest, size_bytes, ..Default::default() })
 }
 
-impl Wanted {
-    fn of(order: &wire::PullOrder) -> Result<Wanted> {
-        let (reference, host): (Reference, _) = (order.reference.parse()?, Platform::host());
+impl PullSpec {
+    fn parse(order: &wire::NodePullRequest) -> Result<PullSpec> {
+        let (reference, host): (ImageReference, _) = (order.reference.parse()?, Platform::host());
         let platform = match order.platform.as_str() {
             "" => host.clone(),
             text => text.parse().map_err(anyhow::Error::msg)?,
         };
         ensure!(
-            platform.fits(&host),
+            platform.matches(&host),
             "this node's platform is {host}, not {platform}: choose another node with --node"
         );
         ensure!(
@@ -72,9 +72,9 @@ impl Wanted {
         let own = order.repositories.last().and_then(|own| own.registry.as_ref());
         let keys = own
             .filter(|own| !own.keys_pem.is_empty())
-            .map(|own| Keys::from_pem(&own.keys_pem))
+            .map(|own| TrustedKeys::from_pem(&own.keys_pem))
             .transpose()?;
-        Ok(Wanted { reference, platform, keys })
+        Ok(PullSpec { reference, platform, keys })
     }
 }
 
@@ -82,9 +82,9 @@ impl Wanted {
 /// the image's metadata.
 async fn resolve_first(
     repositories: &[Arc<Repository>],
-    wanted: &Wanted,
-    progress: &Progress,
-) -> Result<(usize, (Image, Documents))> {
+    wanted: &PullSpec,
+    progress: &ProgressTracker,
+) -> Result<(usize, (Image, ImageDocuments))> {
     let (own, mirrors) = repositories.split_last().context("no registry specified")?;
     for (index, mirror) in mirrors.iter().enumerate() {
         match resolve(mirror, wanted).await {
@@ -92,14 +92,14 @@ async fn resolve_first(
             Err(error) => progress.note(format!("skipping mirror {}: {error:#}", mirror.host())),
         }
     }
-    Ok((mirrors.len(), resolve(own, wanted).await.map_err(|error| advise(own.host(), error))?))
+    Ok((mirrors.len(), resolve(own, wanted).await.map_err(|error| with_hint(own.host(), error))?))
 }
 
 /// Fetches and verifies the image's manifest and config. A missing required signature fails here, before any
 /// layer is downloaded.
-async fn resolve(repository: &Repository, wanted: &Wanted) -> Result<(Image, Documents)> {
-    let named = named(repository, &wanted.reference).await?;
-    let chosen = match named.manifest.choose(&wanted.platform)? {
+async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, ImageDocuments)> {
+    let named = fetch_manifest(repository, &wanted.reference).await?;
+    let chosen = match named.manifest.select_platform(&wanted.platform)? {
         Some(entry) => repository.manifest(&entry.digest.to_string()).await?,
         None => named.clone(),
     };
@@ -108,8 +108,8 @@ async fn resolve(repository: &Repository, wanted: &Wanted) -> Result<(Image, Doc
         digests.dedup();
         repository.verify(&digests, keys).await?;
     }
-    let mut documents = Documents::default();
-    documents.add(configuration(repository, &chosen).await?);
+    let mut documents = ImageDocuments::default();
+    documents.add(fetch_config(repository, &chosen).await?);
     documents.add(chosen.bytes);
     if wanted.reference.digest().is_some() {
         documents.add(named.bytes);
@@ -118,7 +118,7 @@ async fn resolve(repository: &Repository, wanted: &Wanted) -> Result<(Image, Doc
 }
 
 /// Fetches the manifest or index for a reference. If the tag is not found, the error suggests similar tags.
-async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched> {
+async fn fetch_manifest(repository: &Repository, reference: &ImageReference) -> Result<FetchedManifest> {
     if let Some(digest) = reference.digest() {
         return Ok(repository.manifest(&digest.to_string()).await?);
     }
@@ -127,11 +127,11 @@ async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched
         Err(RegistryError::NotFound(words)) => words,
         fetched => return Ok(fetched?),
     };
-    Err(match tokio::time::timeout(CLOSE_TAGS_TIMEOUT, repository.tags()).await {
+    Err(match tokio::time::timeout(TAG_SUGGESTION_TIMEOUT, repository.tags()).await {
         Ok(Ok(tags)) if !tags.is_empty() => {
             anyhow!(
                 "tag {tag} not found: registry returned {words}; similar tags: {}",
-                close_tags(tag, tags).join(", ")
+                similar_tags(tag, tags).join(", ")
             )
         }
         Ok(_) | Err(_) => RegistryError::NotFound(words).into(),
@@ -139,16 +139,16 @@ async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched
 }
 
 /// Fetches a manifest's config blob, and checks that it describes a container image for this node's platform.
-async fn configuration(repository: &Repository, fetched: &Fetched) -> Result<Vec<u8>> {
+async fn fetch_config(repository: &Repository, fetched: &FetchedManifest) -> Result<Vec<u8>> {
     let config = fetched.manifest.config.as_ref().context("image manifest has no config")?;
     let bytes = repository.document(&config.digest).await?;
     let platform = serde_json::from_slice::<Platform>(&bytes).ok();
-    let platform =
-        platform.with_context(|| format!("not a container image: config has media type {:?}", config.media_type))?;
+    let platform = platform
+        .with_context(|| format!("not a container image: config has media type {:?}", config.media_type))?;
     let host = Platform::host();
     ensure!(
-        platform.fits(&host),
-        PlatformError { wanted: host.to_string(), offered: vec![platform.to_string()] }
+        platform.matches(&host),
+        PlatformError { wanted: host.to_string(), available: vec![platform.to_string()] }
     );
     Ok(bytes)
 }

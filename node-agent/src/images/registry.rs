@@ -1,16 +1,16 @@
 //! Registry operations other than pull: login checks, search and push. Credentials arrive with the
 //! scheduler's request and are never stored.
 
-use super::progress::Progress;
+use super::progress::ProgressTracker;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
-use container_image::{Blob, Digest, PlatformError, Reference};
-use container_registry::{Keys, Login, Registry, RegistryError, Settings};
+use container_image::{Blob, Digest, ImageReference, PlatformError};
+use container_registry::{Login, RegistryClient, RegistryError, RegistrySettings, TrustedKeys};
 use dray_proto::v1 as wire;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 
-const UPLOADS_AT_ONCE: usize = 4;
+const MAX_PARALLEL_UPLOADS: usize = 4;
 
 /// This node can't connect to a registry. Another node may be able to.
 #[derive(Debug, thiserror::Error)]
@@ -20,35 +20,33 @@ pub(crate) struct RegistryUnreachable(String);
 /// Validates a registry's settings and, if they include a password, tries to log in.
 pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginResponse> {
     if !settings.keys_pem.is_empty() {
-        Keys::from_pem(&settings.keys_pem)?;
+        TrustedKeys::from_pem(&settings.keys_pem)?;
     }
-    let registry = client(settings, &Progress::default())?;
+    let registry = client(settings, &ProgressTracker::default())?;
     if settings.password.is_empty() {
-        return Ok(wire::LoginResponse { unasked: false });
+        return Ok(wire::LoginResponse { auth_not_required: false });
     }
     match registry.check().await {
-        Ok(asked) => Ok(wire::LoginResponse { unasked: !asked }),
-        Err(error @ RegistryError::Denied(_)) => {
-            Err(anyhow!("{error}; check the username and password"))
-        }
-        Err(error) => Err(advise(&settings.host, error)),
+        Ok(asked) => Ok(wire::LoginResponse { auth_not_required: !asked }),
+        Err(error @ RegistryError::Denied(_)) => Err(anyhow!("{error}; check the username and password")),
+        Err(error) => Err(with_hint(&settings.host, error)),
     }
 }
 
 /// Searches a registry for repositories, or lists the tags of one repository.
-pub(crate) async fn search(order: &wire::SearchOrder) -> Result<wire::SearchResponse> {
+pub(crate) async fn search(order: &wire::NodeSearchRequest) -> Result<wire::SearchResponse> {
     let source = order.repository.as_ref().context("no registry specified")?;
-    let registry = open(source, &Progress::default())?;
+    let registry = open(source, &ProgressTracker::default())?;
     let host = registry.host().to_owned();
     let result = |name, description: Option<String>| wire::SearchResult {
         name: format!("{host}/{name}"),
         description: description.unwrap_or_default(),
     };
     let results = if order.tags {
-        let tags = registry.reading(&source.name).tags().await.map_err(|error| advise(&host, error))?;
+        let tags = registry.for_pull(&source.name).tags().await.map_err(|error| with_hint(&host, error))?;
         tags.iter().map(|tag| result(format!("{}:{tag}", source.name), None)).collect()
     } else {
-        let found = registry.search(&source.name).await.map_err(|error| advise(&host, error))?;
+        let found = registry.search(&source.name).await.map_err(|error| with_hint(&host, error))?;
         found.into_iter().map(|found| result(found.name, found.description)).collect()
     };
     Ok(wire::SearchResponse { results })
@@ -58,55 +56,56 @@ pub(crate) async fn search(order: &wire::SearchOrder) -> Result<wire::SearchResp
 /// image.
 pub(crate) async fn push(
     machine: &Machine,
-    order: &wire::PushOrder,
-    progress: &Progress,
+    order: &wire::NodePushRequest,
+    progress: &ProgressTracker,
 ) -> Result<wire::Image> {
-    let (reference, digest): (Reference, Digest) = (order.reference.parse()?, order.digest.parse()?);
+    let (reference, digest): (ImageReference, Digest) = (order.reference.parse()?, order.digest.parse()?);
     let tag = reference.tag().context("a tag is required to push an image")?;
     let target = order.repository.as_ref().context("no registry specified")?;
-    let repository = &open(target, progress)?.writing(&target.name);
+    let repository = &open(target, progress)?.for_push(&target.name);
     let image = machine.images.image(&digest)?;
-    let manifest =
-        tokio::fs::read(machine.images.blob_path(image.own_manifest())).await.context("failed to read the image manifest")?;
+    let manifest = tokio::fs::read(machine.images.blob_path(image.platform_manifest_digest()))
+        .await
+        .context("failed to read the image manifest")?;
     let mut blobs: Vec<Blob> =
-        image.blobs().filter(|blob| blob.digest != *image.own_manifest()).cloned().collect();
+        image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()).cloned().collect();
     blobs.sort_by(|a, b| a.digest.cmp(&b.digest));
     blobs.dedup();
     let size_bytes = blobs.iter().map(|blob| blob.size).sum();
-    progress.expect(size_bytes);
+    progress.reset(size_bytes);
     let upload = |blob: Blob| async move {
         let (file, progress, digest) =
             (machine.images.blob_path(&blob.digest), progress.clone(), blob.digest.clone());
-        repository.push_blob(&blob, &file, move |bytes| progress.count(&digest, bytes)).await
+        repository.push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes)).await
     };
-    let advised = |error| advise(repository.host(), error);
+    let advised = |error| with_hint(repository.host(), error);
     stream::iter(blobs)
         .map(upload)
-        .buffer_unordered(UPLOADS_AT_ONCE)
+        .buffer_unordered(MAX_PARALLEL_UPLOADS)
         .try_collect::<()>()
         .await
         .map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
-    let (reference, digest) = (order.reference.clone(), image.own_manifest().to_string());
+    let (reference, digest) = (order.reference.clone(), image.platform_manifest_digest().to_string());
     Ok(wire::Image { reference, digest, size_bytes, ..Default::default() })
 }
 
 /// Creates a client for the registry that hosts `repository`.
-pub(super) fn open(repository: &wire::Repository, progress: &Progress) -> Result<Registry> {
+pub(super) fn open(repository: &wire::Repository, progress: &ProgressTracker) -> Result<RegistryClient> {
     client(repository.registry.as_ref().context("no registry specified")?, progress)
 }
 
-fn client(settings: &wire::Registry, progress: &Progress) -> Result<Registry> {
+fn client(settings: &wire::Registry, progress: &ProgressTracker) -> Result<RegistryClient> {
     let wire::Registry { host, username, password, authorities_pem, plain_http, proxy, .. } =
         settings.clone();
     let login = (!password.is_empty()).then_some(Login { username, password });
     let progress = progress.clone();
     let notify = Arc::new(move |text| progress.note(text));
-    Ok(Registry::new(Settings { host, login, authorities_pem, plain_http, proxy }, notify)?)
+    Ok(RegistryClient::new(RegistrySettings { host, login, authorities_pem, plain_http, proxy }, notify)?)
 }
 
 /// Adds the registry host and a hint for the user to a registry error.
-pub(super) fn advise(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
+pub(super) fn with_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
     let (error, login) = (error.into(), format!("clusterctl registry login {host}"));
     let advice = match error.downcast_ref() {
         Some(RegistryError::Denied(_)) => {
@@ -122,7 +121,7 @@ Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.sta
                 "configure a proxy or mirror with `{login}`, or import the image with `clusterctl image import FILE`"
             )
         }
-        Some(RegistryError::Busy { .. } | RegistryError::Broken(_)) => "try again later".into(),
+        Some(RegistryError::Busy { .. } | RegistryError::Interrupted(_)) => "try again later".into(),
         Some(RegistryError::NotFound(_)) => {
             "check the image name, or find it with `clusterctl image search`".into()
         }

@@ -2,7 +2,7 @@
 //!
 //! The file is part of the container's writable layer, so a migration carries it over unchanged.
 
-use super::{members, upper_dir};
+use super::{list_containers, upper_dir};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{SeedContent, SeedFile};
@@ -22,7 +22,7 @@ pub(crate) fn first_generation() -> Result<SeedFile> {
 /// Writes a new generation ID for each container. The files must already be extracted from the checkpoint,
 /// but not mounted yet.
 pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> {
-    for member in members(machine, id)? {
+    for member in list_containers(machine, id)? {
         let (file, new) = (upper_dir(machine, &member).join(GENERATION_FILE), new_id()?);
         // The container may have replaced the file with a symlink. Also, CRIU rejects an open file whose size
         // has changed.

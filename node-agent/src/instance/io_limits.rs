@@ -4,9 +4,9 @@
 //! The rates are stored in the container's directory, so they can be lifted during a freeze and restored even
 //! after an agent restart.
 
-use super::members::{file, read, write};
-use super::volumes::{Home, user};
-use super::{Member, active, runtime_id, volumes};
+use super::containers::{file, read, write};
+use super::volumes::{LocalVolume, user};
+use super::{InstanceContainer, active_containers, runtime_id, volumes};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::IoRates;
@@ -27,7 +27,7 @@ impl UnlimitedIo {
     }
 
     /// Lifts the I/O limits of the task that uses `volume`. Returns `None` if the volume is unused.
-    pub(crate) fn of(machine: &Machine, volume: &Home) -> Result<Option<UnlimitedIo>> {
+    pub(crate) fn for_volume(machine: &Machine, volume: &LocalVolume) -> Result<Option<UnlimitedIo>> {
         Ok(user(machine, volume)?.map(|id| UnlimitedIo::new(machine, &id)))
     }
 }
@@ -52,16 +52,16 @@ pub(crate) fn restore_io_limits(machine: &Machine, id: &InstanceId) {
 /// Sets the I/O limits of all containers of a task. Errors are only logged, because freezing and thawing must
 /// proceed regardless.
 fn set_all(machine: &Machine, id: &InstanceId, choose: fn(IoRates) -> IoRates) {
-    for member in active(machine, id).into_iter().flatten() {
+    for member in active_containers(machine, id).into_iter().flatten() {
         if let Err(error) = member.set_io_limits(machine, choose) {
             tracing::error!(instance = %member, "failed to change ioLimits: {error:#}");
         }
     }
 }
 
-impl Member {
+impl InstanceContainer {
     /// Records the I/O limits of a container that has just been created or prepared.
-    pub(crate) fn note_io_limits(&self, machine: &Machine, limits: IoLimits) -> Result<()> {
+    pub(crate) fn record_io_limits(&self, machine: &Machine, limits: IoLimits) -> Result<()> {
         if limits == IoLimits::default() {
             return Ok(());
         }
@@ -81,7 +81,7 @@ impl Member {
         let Some(recorded) = read(&file(machine, self, IO_LIMITS_FILE))? else { return Ok(()) };
         let cgroup = machine.cgroups.instance_with_io(&runtime_id(self));
         for home in volumes(machine, &self.instance)?.values().filter(|home| home.is_mounted()) {
-            cgroup.limit_io(home.files().metadata()?.dev(), choose(recorded))?;
+            cgroup.limit_io(home.mount_point().metadata()?.dev(), choose(recorded))?;
         }
         Ok(())
     }

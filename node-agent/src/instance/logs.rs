@@ -1,7 +1,7 @@
 //! Locations of a task's logs: one for the current container, and one for the container before the last
 //! restart. Both migrate with the task.
 
-use super::{ContainerName, Member, members, runtime_id};
+use super::{ContainerName, InstanceContainer, list_containers, runtime_id};
 use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::Result;
@@ -14,17 +14,17 @@ pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
 }
 
 /// The log directory of the previous container, from before the last restart.
-pub(crate) fn previous_log_dir(machine: &Machine, member: &Member) -> PathBuf {
+pub(crate) fn previous_log_dir(machine: &Machine, member: &InstanceContainer) -> PathBuf {
     machine.config.data_dir.join("previous").join(format!("{}{}", member.instance.task, member.suffix()))
 }
 
 /// An instance's existing log directories, each with the archive that carries it in a migration.
 pub(crate) fn log_trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
-    let both = |member: &Member| {
+    let both = |member: &InstanceContainer| {
         [
-            (Archive::Log.of(member.companion()), log_dir(machine, member)),
-            (Archive::PreviousLog.of(member.companion()), previous_log_dir(machine, member)),
+            (Archive::Log.for_container(member.secondary_name()), log_dir(machine, member)),
+            (Archive::PreviousLog.for_container(member.secondary_name()), previous_log_dir(machine, member)),
         ]
     };
-    Ok(members(machine, id)?.iter().flat_map(both).filter(|(_, dir)| dir.is_dir()).collect())
+    Ok(list_containers(machine, id)?.iter().flat_map(both).filter(|(_, dir)| dir.is_dir()).collect())
 }

@@ -5,7 +5,7 @@
 //! any freeze is in progress, and get whatever CPU time is left. Their weights are not saved, because they
 //! can be derived from the assignment.
 
-use super::{Member, runtime_id};
+use super::{InstanceContainer, runtime_id};
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use container_runtime::CpuClass;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// How long the CPU priority lasts after its guard is dropped. On the target, the restore ends before the
 /// commit, but the freeze ends after it.
-const LINGER: Duration = Duration::from_millis(200);
+const PRIORITY_LINGER: Duration = Duration::from_millis(200);
 
 /// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
 /// containers leave unused.
@@ -44,7 +44,7 @@ impl Drop for FreezePriority {
     fn drop(&mut self) {
         let (machine, node, id) = (self.0.clone(), self.1.clone(), self.2.clone());
         std::thread::spawn(move || {
-            std::thread::sleep(LINGER);
+            std::thread::sleep(PRIORITY_LINGER);
             update(&machine, &node, |freezing| {
                 drop(freezing.iter().position(|other| *other == id).map(|at| freezing.remove(at)))
             });
@@ -70,7 +70,7 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
     let arriving = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
     for task in assignment.tasks.values().chain(arriving.map(|migration| &migration.task)) {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        for (member, container) in Member::containers(&id, task) {
+        for (member, container) in InstanceContainer::containers(&id, task) {
             let shares = cpu_shares(container.resources);
             let class = match (freezing.is_empty(), freezing.contains(&id)) {
                 (true, _) => CpuClass::Weighted(shares),

@@ -6,27 +6,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A thread-safe map keyed by instance ID. Cheap to clone; clones share the same map.
 #[derive(Debug)]
-pub(crate) struct Registry<T>(Arc<Mutex<BTreeMap<InstanceId, T>>>);
+pub(crate) struct InstanceMap<T>(Arc<Mutex<BTreeMap<InstanceId, T>>>);
 
-impl<T> Clone for Registry<T> {
+impl<T> Clone for InstanceMap<T> {
     fn clone(&self) -> Self {
-        Registry(self.0.clone())
+        InstanceMap(self.0.clone())
     }
 }
 
-impl<T> Default for Registry<T> {
+impl<T> Default for InstanceMap<T> {
     fn default() -> Self {
-        Registry(Arc::default())
+        InstanceMap(Arc::default())
     }
 }
 
-impl<T> Registry<T> {
+impl<T> InstanceMap<T> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn put(&self, id: &InstanceId, thing: T) {
-        self.lock().insert(id.clone(), thing);
+    pub(crate) fn put(&self, id: &InstanceId, value: T) {
+        self.lock().insert(id.clone(), value);
     }
 
     pub(crate) fn edit<R>(&self, id: &InstanceId, edit: impl FnOnce(&mut T) -> R) -> Option<R> {

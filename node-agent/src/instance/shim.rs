@@ -3,11 +3,11 @@
 use super::ContainerName;
 use crate::machine::Machine;
 use anyhow::{Result, bail};
-use container_runtime::{AdoptError, Adopted, Container, State, StateError};
+use container_runtime::{AdoptError, Adopted, Container, ShimState, StateError};
 use std::time::Duration;
 
 /// Delay before retrying a request to an unresponsive shim.
-const SHIM_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Converts an instance or container name to the container runtime's ID.
 pub(crate) fn runtime_id(id: &impl ContainerName) -> container_runtime::InstanceId {
@@ -27,12 +27,12 @@ pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<A
             Err(error) => error,
         };
         tracing::warn!(instance = %id, "shim is not responding, retrying: {error:#}");
-        tokio::time::sleep(SHIM_RETRY_PAUSE).await;
+        tokio::time::sleep(SHIM_RETRY_DELAY).await;
     }
 }
 
 /// Returns a container's handle and state. Fails if its shim has exited.
-pub(crate) fn live(machine: &Machine, id: &impl ContainerName) -> Result<(Container, State)> {
+pub(crate) fn live(machine: &Machine, id: &impl ContainerName) -> Result<(Container, ShimState)> {
     match machine.runtime.adopt(&runtime_id(id))? {
         Adopted::Live(container, state) => Ok((container, *state)),
         Adopted::Dead(_) => bail!("the container's shim has exited"),

@@ -2,11 +2,11 @@
 
 use super::logs::log_trees;
 use super::volumes::volumes;
-use super::{ContainerName, Member, active, runtime_id};
+use super::{ContainerName, InstanceContainer, active_containers, runtime_id};
 use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::{Context as _, Result};
-use container_checkpoint::files::Source;
+use container_checkpoint::files::TreeSender;
 use dray_model::ids::InstanceId;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -19,8 +19,10 @@ pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
 /// The writable layers of an instance's active containers, each with the archive that carries it in a
 /// migration. Excludes volumes.
 pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
-    let files = |member: &Member| (Archive::Files.of(member.companion()), upper_dir(machine, member));
-    let mut trees: Vec<_> = active(machine, id)?.iter().map(files).collect();
+    let files = |member: &InstanceContainer| {
+        (Archive::Files.for_container(member.secondary_name()), upper_dir(machine, member))
+    };
+    let mut trees: Vec<_> = active_containers(machine, id)?.iter().map(files).collect();
     trees.sort();
     Ok(trees)
 }
@@ -32,7 +34,7 @@ pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
     trees(machine, id)?.into_iter().chain(log_trees(machine, id)?).try_fold(
         images,
         |sum: u64, (archive, dir)| {
-            let pending = Source::open(&dir).and_then(|mut tree| tree.pending());
+            let pending = TreeSender::open(&dir).and_then(|mut tree| tree.pending());
             let pending = pending.with_context(|| format!("failed to scan the {archive}"))?;
             Ok(sum.saturating_add(pending.send_bytes))
         },

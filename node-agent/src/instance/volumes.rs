@@ -13,9 +13,9 @@ pub(crate) mod fill;
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
-use container_runtime::{Mount, bind_own, remove_tree};
+use container_runtime::{Mount, bind_exclusive, remove_tree};
 use container_volume as volume;
-use container_volume::{Failure, GrowError, Provisioning};
+use container_volume::{GrowError, Provisioning, VolumeIoError};
 use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
 use dray_model::ids::InstanceId;
@@ -27,14 +27,14 @@ use std::path::{Path, PathBuf};
 
 /// A volume's directory on this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Home {
+pub(crate) struct LocalVolume {
     dir: PathBuf,
     provisioning: Provisioning,
 }
 
-impl Home {
+impl LocalVolume {
     fn at(machine: &Machine, dir: PathBuf) -> Self {
-        let thick = Provisioning::Thick { reserve_bytes: machine.bounds.reserve.bytes };
+        let thick = Provisioning::Thick { reserve_bytes: machine.limits.reserve.bytes };
         Self {
             dir,
             provisioning: if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin },
@@ -47,46 +47,48 @@ impl Home {
     }
 
     /// Path of the filesystem image while the volume is still being received.
-    pub(crate) fn arriving(&self) -> PathBuf {
+    pub(crate) fn incoming_image(&self) -> PathBuf {
         self.dir.join("arriving")
     }
 
-    pub(crate) fn files(&self) -> PathBuf {
+    pub(crate) fn mount_point(&self) -> PathBuf {
         self.dir.join("files")
     }
 
     /// Path of an empty marker file that exists while a resize is in progress.
-    fn growing(&self) -> PathBuf {
+    fn resize_marker(&self) -> PathBuf {
         self.dir.join("growing")
     }
 
     /// Whether the volume is mounted, which means that its task is on this node.
     pub(crate) fn is_mounted(&self) -> bool {
-        volume::usage(&self.image(), &self.files()).is_ok()
+        volume::usage(&self.image(), &self.mount_point()).is_ok()
     }
 
     /// Starts tracking writes to the mounted volume in order to copy it. A tracking gap is reported as a node
     /// event.
-    pub(crate) fn track(&self, node: &NodeHandle) -> Result<volume::Source> {
+    pub(crate) fn track(&self, node: &NodeHandle) -> Result<volume::BlockSender> {
         let (node, name) = (node.clone(), self.dir.file_name().unwrap_or_default().display().to_string());
-        Ok(volume::Source::open(&self.image(), &self.files())?.on_gap(move |gap| {
-            let message = format!("write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}");
+        Ok(volume::BlockSender::open(&self.image(), &self.mount_point())?.on_gap(move |gap| {
+            let message = format!(
+                "write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}"
+            );
             node.warn("VolumeTrackingGap", message);
         }))
     }
 
     /// Mounts the volume, creating the mount point if necessary.
     pub(crate) fn mount(&self) -> Result<()> {
-        std::fs::create_dir_all(self.files())
-            .with_context(|| format!("failed to create {}", self.files().display()))?;
-        Ok(volume::mount_as(self.provisioning, &self.image(), &self.files())?)
+        std::fs::create_dir_all(self.mount_point())
+            .with_context(|| format!("failed to create {}", self.mount_point().display()))?;
+        Ok(volume::mount_as(self.provisioning, &self.image(), &self.mount_point())?)
     }
 
     /// Completes or rolls back an interrupted snapshot commit, in case the volume was a replica until now.
     pub(crate) fn finish_replication(&self) -> Result<()> {
         if self.image().exists() && !self.is_mounted() {
             // The size limit is 0 because no snapshot will be received.
-            drop(volume::SecondCopy::open(&self.dir, 0)?);
+            drop(volume::LocalReplica::open(&self.dir, 0)?);
         }
         Ok(())
     }
@@ -95,7 +97,7 @@ impl Home {
     pub(crate) fn clear(&self) -> Result<()> {
         self.remove()?;
         private_dir(&self.dir)?;
-        Ok(std::fs::create_dir_all(self.files())?)
+        Ok(std::fs::create_dir_all(self.mount_point())?)
     }
 
     /// Deletes the volume's directory. Allowed only for volumes that the Raft log doesn't know or has
@@ -105,12 +107,12 @@ impl Home {
     }
 
     /// Whether the volume's complete filesystem image exists.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.image().exists()
     }
 
     /// Mounts the volume, first creating an empty filesystem if none exists.
-    pub(crate) fn make(&self, size_bytes: u64) -> Result<()> {
+    pub(crate) fn create_and_mount(&self, size_bytes: u64) -> Result<()> {
         private_dir(&self.dir)?;
         if !self.image().exists() {
             volume::create(&self.image(), size_bytes)?;
@@ -120,15 +122,15 @@ impl Home {
 }
 
 /// Returns the directory of a volume replica, creating it if necessary.
-pub(crate) fn copy_dir(machine: &Machine, dir: &VolumeDir) -> Result<PathBuf> {
-    let home = home(machine, dir);
+pub(crate) fn ensure_replica_dir(machine: &Machine, dir: &VolumeDir) -> Result<PathBuf> {
+    let home = local_volume(machine, dir);
     private_dir(&home.dir)?;
     Ok(home.dir)
 }
 
 /// Locates a volume on this node's disk.
-pub(crate) fn home(machine: &Machine, dir: &VolumeDir) -> Home {
-    Home::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
+pub(crate) fn local_volume(machine: &Machine, dir: &VolumeDir) -> LocalVolume {
+    LocalVolume::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
 /// File metadata of every complete volume or replica image on this node, by volume directory.
@@ -136,7 +138,7 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, st
     let mut stored = BTreeMap::new();
     for (name, _) in entries(&machine.config.data_dir.join("volumes"))? {
         let Ok(dir) = name.parse::<VolumeDir>() else { continue };
-        let image = home(machine, &dir).image();
+        let image = local_volume(machine, &dir).image();
         match image.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => {
@@ -153,10 +155,11 @@ fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 }
 
 /// The volumes that an instance uses, by name.
-pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, Home>> {
+pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, LocalVolume>> {
     let volume = |(name, link): (String, PathBuf)| {
-        let home = std::fs::read_link(&link).with_context(|| format!("failed to read link {}", link.display()))?;
-        Ok((name, Home::at(machine, home)))
+        let home =
+            std::fs::read_link(&link).with_context(|| format!("failed to read link {}", link.display()))?;
+        Ok((name, LocalVolume::at(machine, home)))
     };
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
@@ -178,20 +181,22 @@ fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Res
     let link = || {
         remove_tree(&dir)?;
         std::fs::create_dir_all(&dir)?;
-        volumes.iter().try_for_each(|volume| symlink(home(machine, &volume.dir).dir, dir.join(&volume.name)))
+        volumes
+            .iter()
+            .try_for_each(|volume| symlink(local_volume(machine, &volume.dir).dir, dir.join(&volume.name)))
     };
     link().with_context(|| format!("failed to link the volumes of {id} in {}", dir.display()))
 }
 
 /// The state of a task's volumes when its container is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Contents {
+pub(crate) enum VolumeContents {
     /// The volumes already exist on this node, or are new.
-    Here,
+    Local,
     /// Other containers of the task are using the volumes, so they must be left untouched.
     InUse,
     /// The volumes will be received from another node, together with the container's memory.
-    Arriving,
+    Incoming,
 }
 
 /// Prepares a task's volumes and returns the container's bind mounts for them.
@@ -199,22 +204,22 @@ pub(crate) fn open_volumes(
     machine: &Machine,
     id: &InstanceId,
     task: &TaskAssignment,
-    contents: Contents,
+    contents: VolumeContents,
 ) -> Result<Vec<Mount>> {
     let wanted = &task.template.container().volumes;
     if task.volumes.is_empty() && wanted.is_empty() {
         return Ok(Vec::new());
     }
-    if contents != Contents::InUse {
+    if contents != VolumeContents::InUse {
         link(machine, id, &task.volumes)?;
     }
     for volume in &task.volumes {
-        let home = home(machine, &volume.dir);
+        let home = local_volume(machine, &volume.dir);
         let opened = match contents {
-            Contents::Here => open(&home, volume),
-            Contents::InUse if home.is_mounted() => Ok(()),
-            Contents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
-            Contents::Arriving => home.clear(),
+            VolumeContents::Local => open(&home, volume),
+            VolumeContents::InUse if home.is_mounted() => Ok(()),
+            VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
+            VolumeContents::Incoming => home.clear(),
         };
         match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name)) {
             // The container doesn't mount this volume and can run without it, but the task can't migrate.
@@ -226,15 +231,20 @@ pub(crate) fn open_volumes(
     }
     let mount = |wanted: &VolumeMount| {
         let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
-        let volume = volume.with_context(|| format!("volume {} not found in the task's assignment", wanted.name))?;
-        Ok(bind_own(&home(machine, &volume.dir).files(), Path::new(&wanted.mount_path), wanted.read_only))
+        let volume =
+            volume.with_context(|| format!("volume {} not found in the task's assignment", wanted.name))?;
+        Ok(bind_exclusive(
+            &local_volume(machine, &volume.dir).mount_point(),
+            Path::new(&wanted.mount_path),
+            wanted.read_only,
+        ))
     };
     wanted.iter().map(mount).collect()
 }
 
 /// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error and is
 /// never recreated empty.
-fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
+fn open(home: &LocalVolume, volume: &VolumeAssignment) -> Result<()> {
     home.finish_replication()?;
     ensure!(
         home.image().exists() || !volume.used,
@@ -243,13 +253,13 @@ fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
         `clusterctl delete volume` instead",
         home.image().display()
     );
-    home.make(volume.size_bytes)?;
+    home.create_and_mount(volume.size_bytes)?;
     match grow(home, volume.size_bytes) {
         // Some kernels don't support online resizing.
         Err(GrowError::Refused { .. }) => match grow_unmounted(home, volume.size_bytes) {
-            Ok(()) => Ok(std::fs::remove_file(home.growing())?),
+            Ok(()) => Ok(std::fs::remove_file(home.resize_marker())?),
             // The task can run with the old size, and the next start retries the resize.
-            Err(GrowError::Program { message, .. }) => {
+            Err(GrowError::Tool { message, .. }) => {
                 tracing::warn!(
                     volume = volume.name,
                     "failed to resize volume, keeping its old size: {message}"
@@ -258,7 +268,7 @@ fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
             }
             Err(error) => Err(error.into()),
         },
-        Err(GrowError::Failed(Failure { cause, .. })) if cause.kind() == ErrorKind::StorageFull => {
+        Err(GrowError::Failed(VolumeIoError { cause, .. })) if cause.kind() == ErrorKind::StorageFull => {
             tracing::warn!(volume = volume.name, "failed to resize volume, keeping its old size: {cause}");
             Ok(())
         }
@@ -271,12 +281,10 @@ fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
 pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Result<Option<String>> {
     let mut waits = None;
     for volume in volumes {
-        match grow(&home(machine, &volume.dir), volume.size_bytes) {
+        match grow(&local_volume(machine, &volume.dir), volume.size_bytes) {
             Err(error @ GrowError::Refused { .. }) => {
-                waits = Some(format!(
-                    "volume {} will be resized when the task restarts: {error}",
-                    volume.name
-                ));
+                waits =
+                    Some(format!("volume {} will be resized when the task restarts: {error}", volume.name));
             }
             grown => grown.with_context(|| format!("failed to resize volume {}", volume.name))?,
         }
@@ -285,9 +293,10 @@ pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Re
 }
 
 /// Grows a mounted volume to `size_bytes` if it is smaller.
-fn grow(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
-    let (image, growing) = (home.image(), home.growing());
-    let failed = |cause| GrowError::Failed(Failure { what: "enlarge", path: image.clone(), cause });
+fn grow(home: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
+    let (image, growing) = (home.image(), home.resize_marker());
+    let failed =
+        |cause| GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause });
     // The image file grows before its filesystem does, so its length is meaningless after an interrupted
     // resize.
     if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
@@ -300,10 +309,10 @@ fn grow(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
 }
 
 /// Resizes a volume offline and remounts it. The volume's task must not be running.
-fn grow_unmounted(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
-    volume::unmount(&home.files())?;
+fn grow_unmounted(home: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
+    volume::unmount(&home.mount_point())?;
     let grown = volume::grow_unmounted(&home.image(), size_bytes);
-    volume::mount_as(home.provisioning, &home.image(), &home.files())?;
+    volume::mount_as(home.provisioning, &home.image(), &home.mount_point())?;
     grown
 }
 
@@ -322,8 +331,8 @@ pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
 /// deleted.
 pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
     for home in volumes(machine, id)?.into_values() {
-        volume::unmount(&home.files())?;
-        if !home.is_there() {
+        volume::unmount(&home.mount_point())?;
+        if !home.exists() {
             home.remove()?;
         }
     }
@@ -333,16 +342,16 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
 
 /// Deletes a volume as ordered by the Raft log. Fails if an instance still uses the volume.
 pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
-    let home = home(machine, dir);
+    let home = local_volume(machine, dir);
     if let Some(user) = user(machine, &home)? {
         bail!("volume is still in use by {user}");
     }
-    volume::unmount(&home.files())?;
+    volume::unmount(&home.mount_point())?;
     home.remove()
 }
 
 /// The instance that uses a volume.
-pub(super) fn user(machine: &Machine, home: &Home) -> Result<Option<InstanceId>> {
+pub(super) fn user(machine: &Machine, home: &LocalVolume) -> Result<Option<InstanceId>> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
         if volumes(machine, &id)?.values().any(|other| other == home) {
             return Ok(Some(id));
@@ -360,7 +369,7 @@ fn instances(dir: &Path) -> Result<Vec<InstanceId>> {
 pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
         for home in volumes(machine, &id)?.values().filter(|home| home.image().exists()) {
-            volume::thaw(&home.files())?;
+            volume::thaw(&home.mount_point())?;
         }
     }
     Ok(())

@@ -1,12 +1,12 @@
 //! Extends the lease of this node's containers during a control plane outage, when no node can reach a
 //! leader.
 
-use super::Agent;
-use crate::handle::{Message, NodeHandle};
+use super::SessionContext;
+use crate::handle::{NodeHandle, NodeMessage};
 use crate::machine::Machine;
 use agent_core::fence;
 use dray_linux::clock::boot_ms;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::Peer;
 use dray_proto::v1::ContactRequest;
 use dray_proto::v1::peer_client::PeerClient;
@@ -15,35 +15,35 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Interval between checks of the remaining lease time.
-const LEASE_CHECK_PAUSE: Duration = Duration::from_millis(200);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for querying another agent about its last leader contact.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Monitors the lease for the lifetime of the agent. When the lease is about to expire, queries the other
 /// nodes, and extends the lease if enough of them respond and none has recent leader contact.
-pub(crate) async fn extend_leases(Agent { machine, node, contact }: Agent) {
+pub(crate) async fn extend_leases(SessionContext { machine, node, contact }: SessionContext) {
     loop {
-        tokio::time::sleep(LEASE_CHECK_PAUSE).await;
-        let full = contact.full();
-        if !fence::is_doubtful(full, contact.remaining()) {
+        tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
+        let full = contact.lease_duration();
+        if !fence::is_expiring(full, contact.remaining()) {
             continue;
         }
         // The extended lease starts before the other nodes were queried.
         let now_ms = boot_ms();
-        if fence::is_outage(full, &ask(&machine, &node).await) {
+        if fence::is_outage(full, &query_peers(&machine, &node).await) {
             tracing::debug!("extending lease: no node can reach a leader");
             contact.extend(now_ms);
-            node.tell(Message::Renewed).await;
+            node.send(NodeMessage::LeaseRenewed).await;
         }
     }
 }
 
 /// Queries each peer for the time since its last leader contact. `None` means that the peer didn't respond,
 /// `Some(None)` that it has never reached a leader.
-async fn ask(machine: &Machine, node: &NodeHandle) -> Vec<Option<Option<Duration>>> {
+async fn query_peers(machine: &Machine, node: &NodeHandle) -> Vec<Option<Option<Duration>>> {
     let assignment = node.assignment();
     let asked = assignment.peers.iter().map(|(name, peer)| async move {
-        let whom = Whom::Exactly(Peer::Node(name.clone()));
+        let whom = ExpectedPeer::Exactly(Peer::Node(name.clone()));
         let channel = machine.credentials.channel_to(&peer.peer_address.to_string(), whom).ok()?;
         let mut peer = PeerClient::new(channel);
         let answer = timeout(CONTACT_TIMEOUT, peer.contact(ContactRequest {})).await.ok()?.ok()?;

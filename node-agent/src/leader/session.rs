@@ -4,20 +4,20 @@
 //! hello, receives the full assignment followed by diffs, and sends heartbeats and reports until the stream
 //! breaks. Each new session reports the full state again.
 
-use super::{Agent, News};
-use crate::handle::Message;
+use super::{ReportSources, SessionContext};
+use crate::handle::NodeMessage;
 use crate::instance::stored_volumes;
-use crate::machine::Place;
+use crate::machine::NodeAddressing;
 use crate::usage;
-use agent_core::Reports;
-use agent_core::report::files;
+use agent_core::StatusReports;
+use agent_core::report::checkpoint_file_reports;
 use anyhow::{Context as _, Result, bail};
 use dray_linux::clock::{boot_ms, unix_ms};
-use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport, ReplicationOutcome};
+use dray_model::assignment::{Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome};
 use dray_model::ids::CheckpointName;
 use dray_model::{LogPosition, VolumeDir};
 use dray_proto::convert::{histories_from_wire, report_with_histories};
-use dray_proto::search::{Attached, Search, SearchError};
+use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_proto::v1::agent_message::Message as ToScheduler;
 use dray_proto::v1::scheduler_message::Message as FromScheduler;
 use dray_proto::v1::{AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, Welcome};
@@ -32,23 +32,23 @@ use tonic::Streaming;
 /// Timeout for a scheduler to accept the connection and to send its welcome message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between migration progress reports to the leader.
-const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.
-pub(crate) async fn keep(agent: Agent, news: News) {
+pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
     let machine = &agent.machine;
     let mut search =
-        Search::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
+        LeaderDiscovery::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
     let mut refusals = BTreeSet::new();
     loop {
-        match attach(&agent, &mut search, news.clone()).await {
+        match attach(&agent, &mut search, update.clone()).await {
             Ok(mut session) => {
                 refusals.clear();
                 let ended = session.run().await;
                 let ended = ended.err().unwrap_or_else(|| anyhow::anyhow!("closed"));
                 tracing::warn!("detached: {ended:#}");
             }
-            Err(error) => match error.downcast_ref().and_then(SearchError::lasting_refusal) {
+            Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
                 Some(message) if refusals.insert(message.to_owned()) => {
                     tracing::error!(
                         "a scheduler rejected this agent; leaving containers, images and volumes untouched: {message}"
@@ -57,11 +57,15 @@ pub(crate) async fn keep(agent: Agent, news: News) {
                 Some(_) | None => tracing::debug!("failed to connect to the leader: {error:#}"),
             },
         }
-        search.pause().await;
+        search.back_off().await;
     }
 }
 
-async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Session> {
+async fn attach(
+    agent: &SessionContext,
+    search: &mut LeaderDiscovery,
+    update: ReportSources,
+) -> Result<Session> {
     let hello = (agent.machine.config.name.clone(), agent.machine.about.clone());
     let volumes = agent.machine.blocking(stored_volumes).await;
     // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk can still
@@ -79,39 +83,39 @@ async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Sessio
     };
     let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
     let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
-    let Attached { scheduler, say, hear } = search.attach(hello, WELCOME_TIMEOUT).await?;
-    let session = Session::begin(agent.clone(), say, hear, news).await?;
+    let LeaderSession { scheduler, sender, receiver } = search.attach(hello, WELCOME_TIMEOUT).await?;
+    let session = Session::start(agent.clone(), sender, receiver, update).await?;
     tracing::info!(scheduler, "attached");
     Ok(session)
 }
 
 struct Session {
-    agent: Agent,
+    agent: SessionContext,
     outgoing: mpsc::Sender<AgentMessage>,
     incoming: Streaming<SchedulerMessage>,
-    news: News,
+    sources: ReportSources,
     heartbeat: Duration,
     lease: Duration,
     assignment: Assignment,
-    sent: Reports,
+    sent: StatusReports,
     sent_images: BTreeMap<String, ImageReport>,
     /// The checkpoint files reported to the leader. `None` until the initial full list has been sent.
     sent_checkpoints: Option<BTreeMap<CheckpointName, String>>,
     /// The deleted volumes reported to the leader.
     sent_volumes: BTreeSet<VolumeDir>,
     /// The volume replication outcomes reported to the leader.
-    sent_copies: BTreeMap<VolumeDir, ReplicationOutcome>,
+    sent_replicas: BTreeMap<VolumeDir, ReplicationOutcome>,
     /// Send times of unacknowledged heartbeats, by sequence number.
-    beats: BTreeMap<u64, u64>,
+    pending_heartbeats: BTreeMap<u64, u64>,
     sequence: u64,
 }
 
 impl Session {
-    async fn begin(
-        agent: Agent,
+    async fn start(
+        agent: SessionContext,
         outgoing: mpsc::Sender<AgentMessage>,
         mut incoming: Streaming<SchedulerMessage>,
-        news: News,
+        sources: ReportSources,
     ) -> Result<Session> {
         let first = timeout(WELCOME_TIMEOUT, incoming.message())
             .await
@@ -123,37 +127,37 @@ impl Session {
         // at stake.
         let position = LogPosition::from(welcome.position.context("welcome message has no log position")?);
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
-        let (place, lease_ms) = (place(&welcome)?, welcome.lease_ms);
-        agent.node.tell(Message::Joined { place, lease_ms }).await;
+        let (place, lease_ms) = (parse_addressing(&welcome)?, welcome.lease_ms);
+        agent.node.send(NodeMessage::Joined { place, lease_ms }).await;
         Ok(Session {
             heartbeat: Duration::from_millis(welcome.heartbeat_ms.clamp(10, 60_000)),
             lease: Duration::from_millis(welcome.lease_ms),
             agent,
             outgoing,
             incoming,
-            news,
+            sources,
             assignment: Assignment::default(),
-            sent: Reports::default(),
+            sent: StatusReports::default(),
             sent_images: BTreeMap::new(),
             sent_checkpoints: None,
             sent_volumes: BTreeSet::new(),
-            sent_copies: BTreeMap::new(),
-            beats: BTreeMap::new(),
+            sent_replicas: BTreeMap::new(),
+            pending_heartbeats: BTreeMap::new(),
             sequence: 0,
         })
     }
 
     async fn run(&mut self) -> Result<()> {
         let mut beat = interval(self.heartbeat);
-        let mut look = interval(PROGRESS_PERIOD);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.news.reports.mark_changed();
-        self.news.images.mark_changed();
-        self.news.checkpoints.mark_changed();
-        self.news.discarded_volumes.mark_changed();
-        self.news.copied_volumes.mark_changed();
-        self.news.disk_pressure.mark_changed();
-        let mut usage = self.news.usage.subscribe();
+        let mut progress_tick = interval(PROGRESS_INTERVAL);
+        progress_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.sources.reports.mark_changed();
+        self.sources.images.mark_changed();
+        self.sources.checkpoints.mark_changed();
+        self.sources.discarded_volumes.mark_changed();
+        self.sources.replicated_volumes.mark_changed();
+        self.sources.disk_pressure.mark_changed();
+        let mut usage = self.sources.usage.subscribe();
         let mut has_sent_histories = false;
         usage.mark_changed();
         loop {
@@ -161,70 +165,70 @@ impl Session {
                 // All arms are cancel-safe: pending messages and changes are kept until polled again, and a
                 // missed tick fires immediately.
                 received = self.incoming.message() => match received? {
-                    Some(SchedulerMessage { message: Some(message) }) => self.take_in(message).await?,
+                    Some(SchedulerMessage { message: Some(message) }) => self.handle_message(message).await?,
                     Some(SchedulerMessage { message: None }) => {}
                     None => return Ok(()),
                 },
-                _ = beat.tick() => self.beat().await?,
-                _ = look.tick() => {
+                _ = beat.tick() => self.send_heartbeat().await?,
+                _ = progress_tick.tick() => {
                     self.report_progress().await?;
                     self.report_warnings().await?;
                 }
-                changed = self.news.reports.changed() => {
+                changed = self.sources.reports.changed() => {
                     changed?;
                     self.report().await?;
                 }
-                changed = self.news.images.changed() => {
+                changed = self.sources.images.changed() => {
                     changed?;
                     self.report_images().await?;
                 }
-                changed = self.news.checkpoints.changed() => {
+                changed = self.sources.checkpoints.changed() => {
                     changed?;
-                    self.report_kept().await?;
+                    self.report_checkpoints().await?;
                 }
-                changed = self.news.discarded_volumes.changed() => {
+                changed = self.sources.discarded_volumes.changed() => {
                     changed?;
                     self.report_volumes().await?;
                 }
-                changed = self.news.copied_volumes.changed() => {
+                changed = self.sources.replicated_volumes.changed() => {
                     changed?;
-                    self.report_copies().await?;
+                    self.report_replicas().await?;
                 }
                 _ = usage.changed() => has_sent_histories |= self.report_usage(has_sent_histories).await?,
-                changed = self.news.disk_pressure.changed() => {
+                changed = self.sources.disk_pressure.changed() => {
                     changed?;
-                    let disk_pressure = *self.news.disk_pressure.borrow_and_update();
+                    let disk_pressure = *self.sources.disk_pressure.borrow_and_update();
                     self.send(ToScheduler::Report(Report { disk_pressure, ..Report::default() })).await?;
                 }
             }
         }
     }
 
-    async fn take_in(&mut self, message: FromScheduler) -> Result<()> {
+    async fn handle_message(&mut self, message: FromScheduler) -> Result<()> {
         match message {
             FromScheduler::Welcome(_) => bail!("scheduler sent a duplicate welcome message"),
             FromScheduler::Full(full) => {
                 self.assignment = full.try_into()?;
-                self.assigned(true).await?;
+                self.forward_assignment(true).await?;
             }
             FromScheduler::Diff(diff) => {
                 let diff = AssignmentDiff::try_from(diff)?;
                 let meets_peers = !diff.peers.is_empty();
                 self.assignment.apply(diff)?;
-                self.assigned(meets_peers).await?;
+                self.forward_assignment(meets_peers).await?;
             }
             FromScheduler::Histories(histories) => {
-                usage::adopt(&self.news.usage, histories_from_wire(&histories, unix_ms()))
+                usage::adopt(&self.sources.usage, histories_from_wire(&histories, unix_ms()))
             }
             // Renewing the lease thaws fenced containers, which must wait until the full assignment has
             // arrived.
             FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
             FromScheduler::HeartbeatAck(ack) => {
-                let later = self.beats.split_off(&(ack.sequence + 1));
-                let answered = std::mem::replace(&mut self.beats, later);
+                let later = self.pending_heartbeats.split_off(&(ack.sequence + 1));
+                let answered = std::mem::replace(&mut self.pending_heartbeats, later);
                 if let Some(sent_ms) = answered.get(&ack.sequence) {
                     self.agent.contact.acknowledge(*sent_ms, self.lease);
-                    self.agent.node.tell(Message::Renewed).await;
+                    self.agent.node.send(NodeMessage::LeaseRenewed).await;
                 }
             }
         }
@@ -234,14 +238,14 @@ impl Session {
     /// Passes a new assignment to the node actor. If it adds peers, acknowledges it with an immediate
     /// heartbeat: until the leader knows which peers this node has, it can't tell when the node's lease would
     /// expire in a partition.
-    async fn assigned(&mut self, meets_peers: bool) -> Result<()> {
+    async fn forward_assignment(&mut self, meets_peers: bool) -> Result<()> {
         let generation = self.assignment.generation;
-        self.agent.node.tell(Message::Assigned(Box::new(self.assignment.clone()))).await;
-        self.news.checkpoints.mark_changed();
+        self.agent.node.send(NodeMessage::Assigned(Box::new(self.assignment.clone()))).await;
+        self.sources.checkpoints.mark_changed();
         if meets_peers {
             let mut accepted = self.agent.node.watch_assignment();
             accepted.wait_for(|accepted| accepted.generation >= generation).await?;
-            self.beat().await?;
+            self.send_heartbeat().await?;
         }
         Ok(())
     }
@@ -249,26 +253,27 @@ impl Session {
     /// Sends a heartbeat. Fails, so that the agent reconnects, if a heartbeat has gone unacknowledged for a
     /// third of the lease: the leader may have been replaced, and a migrating task may be frozen in the
     /// meantime.
-    async fn beat(&mut self) -> Result<()> {
+    async fn send_heartbeat(&mut self) -> Result<()> {
         let now_ms = boot_ms();
-        let waits = self.beats.values().next().map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
+        let waits =
+            self.pending_heartbeats.values().next().map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
         if Duration::from_millis(waits) > (self.lease / 3).max(self.heartbeat * 2) {
             bail!("scheduler has not acknowledged a heartbeat for {waits} ms");
         }
         self.sequence += 1;
-        self.beats.insert(self.sequence, now_ms);
+        self.pending_heartbeats.insert(self.sequence, now_ms);
         let generation = self.agent.node.assignment().generation;
         self.send(ToScheduler::Heartbeat(Heartbeat { sequence: self.sequence, generation })).await
     }
 
     async fn report(&mut self) -> Result<()> {
-        let now = Reports::clone(&self.news.reports.borrow_and_update());
-        let news = now.since(&self.sent);
-        if !news.is_empty() {
+        let now = StatusReports::clone(&self.sources.reports.borrow_and_update());
+        let update = now.since(&self.sent);
+        if !update.is_empty() {
             let report = Report {
-                tasks: news.tasks.into_values().map(Into::into).collect(),
-                migrations: news.migrations.into_values().map(Into::into).collect(),
-                checkpoints: news.checkpoints.into_values().map(Into::into).collect(),
+                tasks: update.tasks.into_values().map(Into::into).collect(),
+                migrations: update.migrations.into_values().map(Into::into).collect(),
+                checkpoints: update.checkpoints.into_values().map(Into::into).collect(),
                 ..Report::default()
             };
             self.send(ToScheduler::Report(report)).await?;
@@ -278,7 +283,7 @@ impl Session {
     }
 
     async fn report_images(&mut self) -> Result<()> {
-        let now = self.news.images.borrow_and_update().clone();
+        let now = self.sources.images.borrow_and_update().clone();
         let new = now.iter().filter(|(name, image)| self.sent_images.get(*name) != Some(image));
         let gone = self.sent_images.iter().filter(|(name, _)| !now.contains_key(*name));
         let gone = gone.map(|(_, image)| ImageReport { removed: true, ..image.clone() });
@@ -290,11 +295,12 @@ impl Session {
         Ok(())
     }
 
-    async fn report_kept(&mut self) -> Result<()> {
-        let now = self.news.checkpoints.borrow_and_update().clone();
+    async fn report_checkpoints(&mut self) -> Result<()> {
+        let now = self.sources.checkpoints.borrow_and_update().clone();
         let all_checkpoints = self.sent_checkpoints.is_none();
         let sent = self.sent_checkpoints.take().unwrap_or_default();
-        let checkpoints = files(&now, &sent, &self.assignment, self.agent.machine.config.listen);
+        let checkpoints =
+            checkpoint_file_reports(&now, &sent, &self.assignment, self.agent.machine.config.listen);
         let checkpoints: Vec<_> = checkpoints.into_iter().map(Into::into).collect();
         if all_checkpoints || !checkpoints.is_empty() {
             self.send(ToScheduler::Report(Report { checkpoints, all_checkpoints, ..Report::default() }))
@@ -305,7 +311,7 @@ impl Session {
     }
 
     async fn report_volumes(&mut self) -> Result<()> {
-        let now = self.news.discarded_volumes.borrow_and_update().clone();
+        let now = self.sources.discarded_volumes.borrow_and_update().clone();
         let new = now.difference(&self.sent_volumes).map(ToString::to_string);
         let discarded_volumes: Vec<_> = new.collect();
         if !discarded_volumes.is_empty() {
@@ -315,23 +321,23 @@ impl Session {
         Ok(())
     }
 
-    async fn report_copies(&mut self) -> Result<()> {
-        let now = self.news.copied_volumes.borrow_and_update().clone();
-        let new = now.iter().filter(|(dir, outcome)| self.sent_copies.get(*dir) != Some(outcome));
-        let copies: Vec<_> = new
-            .map(|(dir, outcome)| CopyReport { dir: dir.clone(), outcome: outcome.clone() }.into())
+    async fn report_replicas(&mut self) -> Result<()> {
+        let now = self.sources.replicated_volumes.borrow_and_update().clone();
+        let new = now.iter().filter(|(dir, outcome)| self.sent_replicas.get(*dir) != Some(outcome));
+        let replicas: Vec<_> = new
+            .map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() }.into())
             .collect();
-        if !copies.is_empty() {
-            self.send(ToScheduler::Report(Report { copies, ..Report::default() })).await?;
+        if !replicas.is_empty() {
+            self.send(ToScheduler::Report(Report { replicas, ..Report::default() })).await?;
         }
-        self.sent_copies = now;
+        self.sent_replicas = now;
         Ok(())
     }
 
     /// Reports resource usage and returns whether anything was sent. A session's first report includes the
     /// full histories, because the leader may be new.
     async fn report_usage(&self, has_sent_histories: bool) -> Result<bool> {
-        let report = match &*self.news.usage.borrow() {
+        let report = match &*self.sources.usage.borrow() {
             histories if histories.other.is_none() => return Ok(false),
             histories if has_sent_histories => (&histories.last()).into(),
             histories => report_with_histories(histories),
@@ -349,8 +355,13 @@ impl Session {
 
     /// Reports the transfer progress of ongoing migrations, if any.
     async fn report_progress(&self) -> Result<()> {
-        let migrations: Vec<_> =
-            self.news.transfers.borrow().iter().map(|(id, watched)| (*id, watched.now()).into()).collect();
+        let migrations: Vec<_> = self
+            .sources
+            .transfers
+            .borrow()
+            .iter()
+            .map(|(id, watched)| (*id, watched.current()).into())
+            .collect();
         if migrations.is_empty() {
             return Ok(());
         }
@@ -366,8 +377,8 @@ fn message(message: ToScheduler) -> AgentMessage {
     AgentMessage { message: Some(message) }
 }
 
-fn place(welcome: &Welcome) -> Result<Place> {
-    Ok(Place {
+fn parse_addressing(welcome: &Welcome) -> Result<NodeAddressing> {
+    Ok(NodeAddressing {
         cidr: welcome.cluster_cidr.parse().map_err(|e: String| anyhow::anyhow!(e))?,
         overlay_ip: welcome.overlay_ip.parse().context("invalid overlay_ip in the welcome message")?,
     })

@@ -1,7 +1,7 @@
 //! The agent's configuration file (TOML). Unknown keys are rejected.
 
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::verify::Verify;
+use container_checkpoint::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
 use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName};
@@ -12,18 +12,21 @@ use std::path::{Path, PathBuf};
 /// A host directory that containers may mount: `/srv/photos` is read-only, `/srv/photos:rw` is writable.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Offer {
+pub(crate) struct AllowedPath {
     pub(crate) path: String,
     pub(crate) writable: bool,
 }
 
-impl TryFrom<String> for Offer {
+impl TryFrom<String> for AllowedPath {
     type Error = anyhow::Error;
-    fn try_from(text: String) -> Result<Offer> {
+    fn try_from(text: String) -> Result<AllowedPath> {
         let path = text.strip_suffix(":rw").unwrap_or(&text);
         let is_plain = Path::new(path).is_absolute() && !path.ends_with('/') && !path.contains("/.");
-        ensure!(is_plain && !path.contains(':'), "invalid host path {text:?}: must be a normalized absolute path, optionally followed by `:rw`");
-        Ok(Offer { path: path.to_owned(), writable: path != text })
+        ensure!(
+            is_plain && !path.contains(':'),
+            "invalid host path {text:?}: must be a normalized absolute path, optionally followed by `:rw`"
+        );
+        Ok(AllowedPath { path: path.to_owned(), writable: path != text })
     }
 }
 
@@ -54,11 +57,11 @@ pub(crate) struct Config {
     pub(crate) labels: Labels,
     /// Node-local directories that containers may mount. Containers that use them can't migrate.
     #[serde(default)]
-    pub(crate) host_paths: Vec<Offer>,
+    pub(crate) host_paths: Vec<AllowedPath>,
     /// Directories that containers may mount and that have the same contents on every node that lists them,
     /// such as a network filesystem.
     #[serde(default)]
-    pub(crate) shared_paths: Vec<Offer>,
+    pub(crate) shared_paths: Vec<AllowedPath>,
     /// Resources available to all tasks combined. Defaults to the whole machine.
     #[serde(default)]
     pub(crate) capacity: Capacity,
@@ -76,7 +79,7 @@ pub(crate) struct Config {
     pub(crate) encryption: Encryption,
     /// Settings for migrations from and to this node.
     #[serde(default)]
-    pub(crate) migration: Migration,
+    pub(crate) migration: MigrationConfig,
     /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
@@ -119,10 +122,10 @@ pub(crate) struct Capacity {
     pub(crate) disk: Option<MemoryBytes>,
     /// Extended resources that the scheduler counts but the node doesn't enforce, such as `gpu = 2`.
     #[serde(default)]
-    pub(crate) counted: dray_model::placement::Counted,
+    pub(crate) counted: dray_model::placement::CountedResources,
 }
 
-/// Limits that keep tasks and images from exhausting the machine. The defaults are in [`super::bounds`].
+/// Limits that keep tasks and images from exhausting the machine. The defaults are in [`super::limits`].
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Limits {
@@ -142,14 +145,14 @@ pub(crate) struct Limits {
 /// Settings for migrations from and to this node.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Migration {
+pub(crate) struct MigrationConfig {
     /// Combined bandwidth limit of all outgoing migrations, in bytes per second.
     pub(crate) bandwidth: Option<MemoryBytes>,
     /// Maximum number of connections per migration. The default depends on the number of CPUs.
     pub(crate) connections: Option<u32>,
     /// How thoroughly a task is verified after it is restored on this node.
     #[serde(default)]
-    pub(crate) verify: Verify,
+    pub(crate) verify: VerifyMode,
 }
 
 /// The VXLAN overlay between the nodes. Must be the same on all nodes of a cluster.
@@ -197,7 +200,8 @@ fn default_port() -> u16 {
 impl Config {
     /// Reads and validates a configuration file.
     pub(crate) fn load(path: &Path) -> Result<Config> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
         let config = Config::parse(&text).with_context(|| path.display().to_string())?;
         Ok(config)
     }
@@ -206,7 +210,10 @@ impl Config {
         let config: Config = toml::from_str(text)?;
         ensure!(!config.schedulers.is_empty(), "schedulers: must list at least one address");
         ensure!(config.listen.port() != 0, "listen: port must not be 0");
-        ensure!(!config.listen.ip().is_unspecified(), "listen: must be the address that other machines connect to, not a wildcard");
+        ensure!(
+            !config.listen.ip().is_unspecified(),
+            "listen: must be the address that other machines connect to, not a wildcard"
+        );
         ensure!((1..1 << 24).contains(&config.vxlan.vni), "vxlan.vni: must be between 1 and 16777215");
         ensure!(
             config.first_id >= ID_RANGE && config.first_id.is_multiple_of(ID_RANGE),
@@ -242,7 +249,7 @@ mod tests {
     "#;
 
     #[test]
-    fn a_small_file_is_enough() {
+    fn parses_minimal_config() {
         let config = Config::parse(GOOD).unwrap();
         assert_eq!(config.capacity.memory, Some(MemoryBytes(4 << 30)));
         assert_eq!(config.migration.bandwidth, Some(MemoryBytes(200 << 20)));
@@ -250,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_field() {
         for (wrong, named) in [
             (GOOD.replace("schedulers", "scheduler"), "scheduler"),
             (GOOD.replace(r#"["10.77.0.1:7000"]"#, "[]"), "schedulers"),

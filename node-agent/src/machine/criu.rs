@@ -21,7 +21,7 @@ fn try_find(allowed: &[String]) -> Result<(Criu, String)> {
     let mut criu = Criu::find()?;
     let version = criu.describe()?.version.to_string();
     check_version(&version, allowed)?;
-    if let Err(error) = criu.warm() {
+    if let Err(error) = criu.warm_cache() {
         tracing::warn!("failed to warm up CRIU, so it will start more slowly: {:#}", anyhow::anyhow!(error));
     }
     Ok((criu, version))
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_untested_version_is_refused_unless_it_is_allowed_by_name() {
+    fn rejects_untested_version_unless_allowed() {
         check_version("4.2.1", &[]).unwrap();
         let refused = check_version("9.1.0", &["9.0".into()]).unwrap_err().to_string();
         assert!(refused.contains("CRIU 9.1.0 is not") && refused.contains("tested: 4.2.1"), "{refused}");

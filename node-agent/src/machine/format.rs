@@ -9,7 +9,7 @@ use std::path::Path;
 
 /// The data directory format that this agent reads and writes. Increment it when an agent would misread its
 /// predecessor's data.
-const FORMAT: &str = "3";
+const FORMAT: &str = "4";
 /// The format assumed for a data directory that predates the `format` file.
 const UNRECORDED: &str = "1";
 
@@ -19,7 +19,8 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     let found = match fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             if !data_dir.join("ledger").exists() {
-                return record(data_dir, &file).with_context(|| format!("failed to write {}", file.display()));
+                return record(data_dir, &file)
+                    .with_context(|| format!("failed to write {}", file.display()));
             }
             UNRECORDED.into()
         }
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_directory_is_accepted_again_after_use() {
+    fn accepts_own_directory_after_use() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("data");
         ensure_supported(&dir).unwrap();
@@ -54,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_refused_and_left_untouched() {
+    fn rejects_other_format_without_changes() {
         for (recorded, named) in [(None, "format 1,"), (Some("9\n"), "format 9,")] {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join("format");

@@ -33,7 +33,7 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
 pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
     let ids = all(first_id, cidr)?;
     for file in ["/etc/subuid", "/etc/subgid"] {
-        for user in sharing(&fs::read_to_string(file).unwrap_or_default(), &ids) {
+        for user in overlapping_users(&fs::read_to_string(file).unwrap_or_default(), &ids) {
             tracing::warn!(
                 "{file} gives {user} IDs that overlap those of containers, so {user} can act as container users: remove the entry, or change `first_id`"
             );
@@ -50,7 +50,7 @@ fn all(first_id: u32, cidr: ClusterCidr) -> Result<Range<u64>> {
 }
 
 /// The users in a subuid(5) or subgid file whose ranges overlap `ids`.
-fn sharing<'l>(list: &'l str, ids: &Range<u64>) -> Vec<&'l str> {
+fn overlapping_users<'l>(list: &'l str, ids: &Range<u64>) -> Vec<&'l str> {
     let shares = |line: &'l str| {
         let (user, range) = line.split_once(':')?;
         let (first, count) = range.split_once(':')?;
@@ -65,10 +65,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_who_have_ids_of_containers_are_found() {
+    fn finds_overlapping_subordinate_ids() {
         let list = "ann:100000:65536\n# remark\nbelow:1073741823:1\nwithin:1073741823:2\n";
-        let users =
-            |first_id, cidr: &str| all(first_id, cidr.parse().unwrap()).map(|ids| sharing(list, &ids)).ok();
+        let users = |first_id, cidr: &str| {
+            all(first_id, cidr.parse().unwrap()).map(|ids| overlapping_users(list, &ids)).ok()
+        };
         assert_eq!(users(ID_RANGE, "10.88.0.0/16"), Some(vec!["ann", "below", "within"]));
         assert_eq!(users(1 << 30, "10.88.0.0/18"), Some(vec!["within"]));
         assert_eq!(users(1 << 30, "10.88.0.0/16"), None);

@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Start of Linux's default ephemeral port range.
-const EPHEMERAL: u16 = 32768;
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 impl Machine {
     /// The host's TCP and UDP ports that currently have a listener.
@@ -17,7 +17,9 @@ impl Machine {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
         let tcp = listening(&socket_table("tcp")?, resolver);
         // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a listener.
-        let udp = listening(&socket_table("udp")?, resolver).into_iter().filter(|port| *port < EPHEMERAL);
+        let udp = listening(&socket_table("udp")?, resolver)
+            .into_iter()
+            .filter(|port| *port < FIRST_EPHEMERAL_PORT);
         let wireguard = (self.config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
         Ok(ListeningPortsResponse {
             tcp: tcp.into_iter().map(u32::from).collect(),
@@ -64,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_listeners_that_a_published_port_would_hide_count() {
+    fn finds_only_conflicting_listeners() {
         let table = "sl local_address rem_address st
             0: 00000000:0016 00000000:0000 0A
             1: 0100580A:0035 00000000:0000 0A

@@ -3,13 +3,13 @@
 //! Actions are idempotent and can be repeated after a crash, because each step first checks the current
 //! state.
 
-use crate::life::{self, Life};
-use crate::probe::{self, Turns};
-use crate::receive::{self, Target};
-use crate::send::{self, Source};
-use agent_core::{Action, Event};
+use crate::lifecycle::{self, Lifecycle};
+use crate::probe::{self, ProbeLocks};
+use crate::receive::{self, MigrationTarget};
+use crate::send::{self, MigrationSource};
+use agent_core::{InstanceAction, InstanceEvent};
 use anyhow::{Context as _, Result, anyhow};
-use container_checkpoint::restore::Connections;
+use container_checkpoint::restore::TcpRestoreMode;
 use container_runtime::trim_heap;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
@@ -18,102 +18,114 @@ use tokio_util::sync::CancellationToken;
 
 /// The agent components that perform reconciler actions. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Parts {
-    pub(crate) source: Source,
-    pub(crate) life: Life,
-    pub(crate) target: Target,
+pub(crate) struct ActionContext {
+    pub(crate) source: MigrationSource,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) target: MigrationTarget,
     /// Locks that keep health probes from running while a container is migrated, checkpointed or being
     /// paused.
-    pub(crate) turns: Turns,
+    pub(crate) probe_locks: ProbeLocks,
 }
 
 /// An action's name for log messages.
-pub(crate) fn name(action: &Action) -> &'static str {
+pub(crate) fn name(action: &InstanceAction) -> &'static str {
     match action {
-        Action::Start(_) => "start",
-        Action::Stop { .. } => "stop",
-        Action::StopSidecar(_) => "stop sidecar",
-        Action::StartSidecar(..) => "restart sidecar",
-        Action::Remove => "remove",
-        Action::Pause => "pause",
-        Action::Unpause => "unpause",
-        Action::Prepare(_) => "prepare",
-        Action::Send(_) => "send",
-        Action::Take(_) => "take checkpoint",
-        Action::Release => "release",
-        Action::Lend => "serve post-copy pages",
-        Action::Thaw => "thaw",
-        Action::Cancel => "cancel",
+        InstanceAction::Start(_) => "start",
+        InstanceAction::Stop { .. } => "stop",
+        InstanceAction::StopSidecar(_) => "stop sidecar",
+        InstanceAction::StartSidecar(..) => "restart sidecar",
+        InstanceAction::Remove => "remove",
+        InstanceAction::Pause => "pause",
+        InstanceAction::Unpause => "unpause",
+        InstanceAction::Prepare(_) => "prepare",
+        InstanceAction::Send(_) => "send",
+        InstanceAction::Checkpoint(_) => "take checkpoint",
+        InstanceAction::Release => "release",
+        InstanceAction::Lend => "serve post-copy pages",
+        InstanceAction::Thaw => "thaw",
+        InstanceAction::Cancel => "cancel",
     }
 }
 
 /// Performs an action and reports the outcome to the node actor.
-pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel: CancellationToken) {
-    let ends_a_transfer = matches!(action, Action::Release | Action::Thaw | Action::Remove | Action::Take(_));
+pub(crate) async fn perform(
+    parts: ActionContext,
+    id: InstanceId,
+    action: InstanceAction,
+    cancel: CancellationToken,
+) {
+    let ends_a_transfer = matches!(
+        action,
+        InstanceAction::Release
+            | InstanceAction::Thaw
+            | InstanceAction::Remove
+            | InstanceAction::Checkpoint(_)
+    );
     let event = match action {
-        Action::Start(task) => {
-            let (tell, told) = oneshot::channel();
-            match cancellable(&cancel, start(&parts, &id, &task, told)).await {
+        InstanceAction::Start(task) => {
+            let (sender, start_reported) = oneshot::channel();
+            match cancellable(&cancel, start(&parts, &id, &task, start_reported)).await {
                 Ok(()) => {
-                    let standing = probe::admit(&parts.life.machine, &id, &task).await;
-                    parts.life.node.happened(&id, Event::Examined(standing)).await;
-                    parts.life.node.happened(&id, Event::Started).await;
+                    let health_status = probe::init_health(&parts.lifecycle.machine, &id, &task).await;
+                    parts.lifecycle.node.send_event(&id, InstanceEvent::HealthChanged(health_status)).await;
+                    parts.lifecycle.node.send_event(&id, InstanceEvent::Started).await;
                     // The container's exit may be reported from now on. If the watcher is gone, it has
                     // already reported the exit.
-                    let _ = tell.send(());
+                    let _ = sender.send(());
                     None
                 }
                 Err(error) => Some(error.downcast().map_or_else(
-                    |error| Event::StartFailed { message: format!("{error:#}") },
-                    Event::InitFailed,
+                    |error| InstanceEvent::StartFailed { message: format!("{error:#}") },
+                    InstanceEvent::InitFailed,
                 )),
             }
         }
-        Action::StopSidecar(name) => {
-            cancel.run_until_cancelled(life::stop_sidecar(&parts.life, &id, &name)).await;
-            Some(Event::SidecarHandled)
+        InstanceAction::StopSidecar(name) => {
+            cancel.run_until_cancelled(lifecycle::stop_sidecar(&parts.lifecycle, &id, &name)).await;
+            Some(InstanceEvent::SidecarHandled)
         }
-        Action::StartSidecar(task, name) => {
-            cancel.run_until_cancelled(life::restart_sidecar(&parts.life, &id, &task, &name)).await;
-            Some(Event::SidecarHandled)
+        InstanceAction::StartSidecar(task, name) => {
+            cancel.run_until_cancelled(lifecycle::restart_sidecar(&parts.lifecycle, &id, &task, &name)).await;
+            Some(InstanceEvent::SidecarHandled)
         }
-        Action::Prepare(migration) => {
-            cancellable(&cancel, life::prepare(&parts.life, &id, &migration.task, Connections::Keep))
-                .await
-                .map_or_else(
-                    |error| Some(Event::Broken { message: format!("{error:#}") }),
-                    |()| Some(Event::Prepared),
-                )
-        }
-        Action::Send(migration) => {
-            let _turn = parts.turns.take(&id).await;
+        InstanceAction::Prepare(migration) => cancellable(
+            &cancel,
+            lifecycle::prepare(&parts.lifecycle, &id, &migration.task, TcpRestoreMode::Keep),
+        )
+        .await
+        .map_or_else(
+            |error| Some(InstanceEvent::Broken { message: format!("{error:#}") }),
+            |()| Some(InstanceEvent::Prepared),
+        ),
+        InstanceAction::Send(migration) => {
+            let _turn = parts.probe_locks.lock(&id).await;
             Some(send::send(&parts.source, &id, &migration, &cancel).await)
         }
-        Action::Take(order) => {
-            let _turn = parts.turns.take(&id).await;
-            Some(send::take(&parts.source, &id, &order, &cancel).await)
+        InstanceAction::Checkpoint(order) => {
+            let _turn = parts.probe_locks.lock(&id).await;
+            Some(send::take_checkpoint(&parts.source, &id, &order, &cancel).await)
         }
-        Action::Pause => {
-            let _turn = parts.turns.take(&id).await;
-            Some(life::pause(&parts.life.machine, &id).await)
+        InstanceAction::Pause => {
+            let _turn = parts.probe_locks.lock(&id).await;
+            Some(lifecycle::pause(&parts.lifecycle.machine, &id).await)
         }
-        Action::Unpause => Some(life::unpause(&parts.life.machine, &id).await),
-        Action::Release => Some(receive::release(&parts.target, &id).await),
-        Action::Thaw => Some(send::thaw(&parts.source, &id).await),
-        Action::Remove => Some(life::remove(&parts.life, &id).await),
+        InstanceAction::Unpause => Some(lifecycle::unpause(&parts.lifecycle.machine, &id).await),
+        InstanceAction::Release => Some(receive::release(&parts.target, &id).await),
+        InstanceAction::Thaw => Some(send::thaw(&parts.source, &id).await),
+        InstanceAction::Remove => Some(lifecycle::remove(&parts.lifecycle, &id).await),
         // The shim reports the container's exit.
-        Action::Stop { signal, grace } => life::stop(&parts.life, &id, signal, grace).await,
-        Action::Lend => {
-            send::lend(&parts.source, &id).await;
+        InstanceAction::Stop { signal, grace } => lifecycle::stop(&parts.lifecycle, &id, signal, grace).await,
+        InstanceAction::Lend => {
+            send::retain_frozen(&parts.source, &id).await;
             None
         }
-        Action::Cancel => None,
+        InstanceAction::Cancel => None,
     };
     if let Some(event) = event {
-        if let Event::StartFailed { message } | Event::Broken { message } = &event {
+        if let InstanceEvent::StartFailed { message } | InstanceEvent::Broken { message } = &event {
             tracing::warn!(instance = %id, "{message}");
         }
-        parts.life.node.happened(&id, event).await;
+        parts.lifecycle.node.send_event(&id, event).await;
     }
     if ends_a_transfer {
         // A transfer allocates a lot of memory, so return the freed heap to the OS.
@@ -124,13 +136,15 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
 /// Starts a task from its image, or restores it from a checkpoint. The task's exit is not reported until
 /// `told` fires.
 async fn start(
-    parts: &Parts,
+    parts: &ActionContext,
     id: &InstanceId,
     task: &TaskAssignment,
-    told: oneshot::Receiver<()>,
+    start_reported: oneshot::Receiver<()>,
 ) -> Result<()> {
-    let Some(checkpoint) = &task.restore else { return life::start(&parts.life, id, task, told).await };
-    let restored = receive::revive(&parts.target, id, (task, checkpoint), told).await;
+    let Some(checkpoint) = &task.restore else {
+        return lifecycle::start(&parts.lifecycle, id, task, start_reported).await;
+    };
+    let restored = receive::restore_checkpoint(&parts.target, id, (task, checkpoint), start_reported).await;
     restored.with_context(|| format!("failed to restore checkpoint {checkpoint}"))
 }
 

@@ -1,10 +1,10 @@
 //! Exec probes: runs a command in a container, with the user and environment of the container's main process.
 
-use super::ask::failure;
-use super::turns::Turn;
-use crate::instance::{Member, live};
+use super::check::failure;
+use super::locks::ProbeGuard;
+use crate::instance::{InstanceContainer, live};
 use crate::machine::Machine;
-use agent_core::health::Failure;
+use agent_core::health::ProbeFailure;
 use anyhow::{Context as _, Result, anyhow};
 use container_runtime::{Exec, ExecExit, ExecRequest, ExecStdio};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -14,45 +14,50 @@ use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// Maximum number of bytes kept from an exec probe's output.
-const SAID_BYTES: usize = 200;
+const MAX_OUTPUT_BYTES: usize = 200;
 /// Maximum number of characters of a command name shown in messages.
-const SHOWN_LETTERS: usize = 60;
+const MAX_DISPLAY_CHARS: usize = 60;
 
 /// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. `turn` is
 /// released only after the command has exited.
 pub(super) async fn run(
     machine: &Machine,
-    id: &Member,
+    id: &InstanceContainer,
     command: &[String],
-    turn: Turn,
-) -> Result<(), Failure> {
+    guard: ProbeGuard,
+) -> Result<(), ProbeFailure> {
     let request = ExecRequest { args: command.to_vec(), ..ExecRequest::default() };
     let id = id.clone();
     let begun = machine.blocking(move |machine| {
         let (container, _) = live(machine, &id)?;
         let exec = container.exec(&machine.runtime, &request).map_err(|error| anyhow!(error))?;
-        let line = Line(exec.as_fd().try_clone_to_owned()?);
-        Ok((exec, line, turn))
+        let line = KillOnDrop(exec.as_fd().try_clone_to_owned()?);
+        Ok((exec, line, guard))
     });
-    let (exec, _line, turn) =
-        begun.await.map_err(|error| failure(format!("failed to run {}: {error:#}", shown(command))))?;
+    let (exec, _line, guard) = begun
+        .await
+        .map_err(|error| failure(format!("failed to run {}: {error:#}", display_name(command))))?;
     let ended = tokio::task::spawn_blocking(move || {
-        let ended = attend(exec);
-        drop(turn);
+        let ended = wait_with_output(exec);
+        drop(guard);
         ended
     });
     let ended = ended.await.context("worker thread panicked").flatten();
-    let (exit, said) = ended.map_err(|error| failure(format!("failed to run {}: {error:#}", shown(command))))?;
+    let (exit, output) =
+        ended.map_err(|error| failure(format!("failed to run {}: {error:#}", display_name(command))))?;
     match exit.code {
         0 => Ok(()),
-        code => Err(Failure { what: format!("{} exited with code {code}", shown(command)), said }),
+        code => Err(ProbeFailure {
+            summary: format!("{} exited with code {code}", display_name(command)),
+            output,
+        }),
     }
 }
 
 /// The socket to the exec helper process. Dropping it kills the command.
-struct Line(OwnedFd);
+struct KillOnDrop(OwnedFd);
 
-impl Drop for Line {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // Shutdown fails harmlessly if the command has already exited.
         let _gone = shutdown(&self.0, Shutdown::Both);
@@ -61,13 +66,13 @@ impl Drop for Line {
 
 /// Waits for a command to exit, and returns its status and first line of output. Doesn't wait for background
 /// processes that it leaves behind.
-fn attend(mut exec: Exec) -> Result<(ExecExit, String)> {
+fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else {
         return Err(anyhow!("exec session has no stdio pipes"));
     };
     drop(stdin);
     let mut outputs = vec![File::from(stdout), File::from(stderr)];
-    let mut said = Vec::new();
+    let mut captured = Vec::new();
     loop {
         let mut fds = vec![PollFd::new(&exec, PollFlags::IN)];
         fds.extend(outputs.iter().map(|output| PollFd::new(output, PollFlags::IN)));
@@ -77,32 +82,34 @@ fn attend(mut exec: Exec) -> Result<(ExecExit, String)> {
         };
         let ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
         let mut heard = ready[1..].iter();
-        outputs.retain_mut(|output| !heard.next().is_some_and(|heard| *heard) || hear(output, &mut said));
+        outputs.retain_mut(|output| {
+            !heard.next().is_some_and(|heard| *heard) || read_output(output, &mut captured)
+        });
         if ready[0] {
-            return Ok((exec.wait()?, first_line(&said)));
+            return Ok((exec.wait()?, first_line(&captured)));
         }
     }
 }
 
-/// Reads the available output into `said`, up to [`SAID_BYTES`]. Returns false at end of file.
-fn hear(output: &mut File, said: &mut Vec<u8>) -> bool {
+/// Reads the available output into `said`, up to [`MAX_OUTPUT_BYTES`]. Returns false at end of file.
+fn read_output(output: &mut File, captured: &mut Vec<u8>) -> bool {
     let mut buffer = [0; 4096];
     let count = output.read(&mut buffer).unwrap_or_default();
-    let room = SAID_BYTES.saturating_sub(said.len());
-    said.extend(buffer[..count].iter().take(room));
+    let room = MAX_OUTPUT_BYTES.saturating_sub(captured.len());
+    captured.extend(buffer[..count].iter().take(room));
     count > 0
 }
 
-fn first_line(said: &[u8]) -> String {
-    let text = String::from_utf8_lossy(said);
+fn first_line(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(output);
     text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default().to_owned()
 }
 
 /// Formats a command for messages. Only the executable is shown, because arguments and scripts often contain
 /// passwords.
-pub(super) fn shown(command: &[String]) -> String {
+pub(super) fn display_name(command: &[String]) -> String {
     let line = command.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default();
-    match line.char_indices().nth(SHOWN_LETTERS) {
+    match line.char_indices().nth(MAX_DISPLAY_CHARS) {
         Some((end, _)) => format!("`{}...`", &line[..end]),
         None => format!("`{line}`"),
     }
@@ -113,15 +120,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_has_a_short_name() {
+    fn display_name_omits_arguments() {
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        assert_eq!(shown(&words(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
-        assert_eq!(shown(&words(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
-        assert_eq!(shown(&words(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));
+        assert_eq!(display_name(&words(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
+        assert_eq!(display_name(&words(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
+        assert_eq!(display_name(&words(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));
     }
 
     #[test]
-    fn the_first_line_that_says_something_is_kept() {
+    fn keeps_first_non_empty_line() {
         assert_eq!(first_line(b"\n  no response \nmore"), "no response");
         assert_eq!(first_line(b""), "");
     }

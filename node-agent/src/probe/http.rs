@@ -1,8 +1,8 @@
 //! HTTP health probes.
 
-use super::ask::failure;
+use super::check::failure;
 use super::tls;
-use agent_core::health::Failure;
+use agent_core::health::ProbeFailure;
 use dray_model::health::Scheme;
 use hyper::client::conn::http1::handshake;
 use hyper::{Request, Response, body::Incoming};
@@ -18,7 +18,7 @@ pub(super) async fn get(
     scheme: Scheme,
     path: &str,
     headers: &BTreeMap<String, String>,
-) -> Result<(), Failure> {
+) -> Result<(), ProbeFailure> {
     let address = stream.peer_addr().map_err(|error| failure(error.to_string()))?;
     let port = address.port();
     let host = address.to_string();

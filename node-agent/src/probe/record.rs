@@ -1,9 +1,9 @@
 //! Stores a container's probe results in a file in its shim's run directory.
 
-use crate::instance::{ContainerName, Member, members, runtime_id};
+use crate::instance::{ContainerName, InstanceContainer, list_containers, runtime_id};
 use crate::machine::Machine;
-use agent_core::health::{Record, Standing};
-use agent_core::several::worst;
+use agent_core::health::{HealthRecord, HealthStatus};
+use agent_core::multi_container::combined_health;
 use anyhow::{Context as _, Result};
 use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
@@ -16,7 +16,7 @@ fn path(machine: &Machine, id: &impl ContainerName) -> PathBuf {
 
 /// Writes a container's probe results. If the write fails, a restarted agent assumes that the container is
 /// healthy.
-pub(crate) fn remember(machine: &Machine, id: &impl ContainerName, record: &Record) {
+pub(crate) fn save_health(machine: &Machine, id: &impl ContainerName, record: &HealthRecord) {
     let path = path(machine, id);
     let write = || -> Result<()> {
         let text = serde_json::to_vec(record)?;
@@ -28,42 +28,42 @@ pub(crate) fn remember(machine: &Machine, id: &impl ContainerName, record: &Reco
 }
 
 /// Extends a container's start period by `by`, the time for which it was paused.
-pub(crate) fn extend_start(machine: &Machine, id: &Member, by: Duration) {
-    let Some(mut record) = recall(machine, id) else { return };
-    record.checkup.since_ms += u64::try_from(by.as_millis()).unwrap_or_default();
-    remember(machine, id, &record);
+pub(crate) fn extend_start_period(machine: &Machine, id: &InstanceContainer, by: Duration) {
+    let Some(mut record) = load_health(machine, id) else { return };
+    record.results.since_ms += u64::try_from(by.as_millis()).unwrap_or_default();
+    save_health(machine, id, &record);
 }
 
 /// Reads a container's probe results. Returns `None` if the file is missing or invalid.
-pub(crate) fn recall(machine: &Machine, id: &impl ContainerName) -> Option<Record> {
+pub(crate) fn load_health(machine: &Machine, id: &impl ContainerName) -> Option<HealthRecord> {
     serde_json::from_slice(&std::fs::read(path(machine, id)).ok()?).ok()
 }
 
 /// A task's health, aggregated from the stored probe results of all its containers.
-pub(crate) fn standing(machine: &Machine, id: &InstanceId) -> Standing {
-    standing_with(machine, id, None)
+pub(crate) fn task_health(machine: &Machine, id: &InstanceId) -> HealthStatus {
+    task_health_with(machine, id, None)
 }
 
 /// A task's aggregated health, using `known` for one container whose results may not have been written.
-pub(super) fn standing_with(
+pub(super) fn task_health_with(
     machine: &Machine,
     id: &InstanceId,
-    known: Option<(&Member, &Standing)>,
-) -> Standing {
-    let of = |member: &Member| match known {
-        Some((whose, standing)) if whose.number == member.number => standing.clone(),
-        Some(_) | None => recall(machine, member).map(|record| record.standing).unwrap_or_default(),
+    known: Option<(&InstanceContainer, &HealthStatus)>,
+) -> HealthStatus {
+    let of = |member: &InstanceContainer| match known {
+        Some((whose, health_status)) if whose.number == member.number => health_status.clone(),
+        Some(_) | None => load_health(machine, member).map(|record| record.status).unwrap_or_default(),
     };
-    let all = members(machine, id).unwrap_or_else(|_| vec![Member::main(id)]);
+    let all = list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
     let standings = all.iter().filter_map(|member| {
-        let standing = match member.finished(machine) {
-            Some(finished) => finished.restart?.standing,
+        let health_status = match member.finished(machine) {
+            Some(finished) => finished.restart?.health,
             None => of(member),
         };
-        Some((member.name.clone(), standing))
+        Some((member.name.clone(), health_status))
     });
     match standings.collect::<Vec<_>>().as_slice() {
         [(_, only)] => only.clone(),
-        several => worst(several.iter().cloned()),
+        several => combined_health(several.iter().cloned()),
     }
 }

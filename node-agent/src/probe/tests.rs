@@ -1,8 +1,8 @@
 //! Tests of HTTP, TCP and gRPC probes against in-process servers.
 
-use super::ask::{connect, serving};
+use super::check::{check_grpc, connect};
 use super::http;
-use agent_core::health::Failure;
+use agent_core::health::ProbeFailure;
 use dray_model::health::Scheme;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -27,13 +27,13 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &str) {
     let _ = stream.shutdown().await;
 }
 
-fn what(answer: Result<(), Failure>, port: u16) -> Result<(), String> {
-    answer.map_err(|failure| failure.what.replace(&port.to_string(), "PORT"))
+fn what(answer: Result<(), ProbeFailure>, port: u16) -> Result<(), String> {
+    answer.map_err(|failure| failure.summary.replace(&port.to_string(), "PORT"))
 }
 
 #[tokio::test]
-async fn a_page_says_whether_a_program_works() {
-    for (bytes, says) in [
+async fn http_status_determines_result() {
+    for (bytes, expected) in [
         ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", Ok(())),
         ("HTTP/1.1 200 OK\r\n\r\n", Ok(())),
         ("HTTP/1.0 302 Found\r\nLocation: /login\r\n\r\n", Ok(())),
@@ -48,12 +48,12 @@ async fn a_page_says_whether_a_program_works() {
         };
         let serving = async { answer(listener.accept().await.unwrap().0, bytes).await };
         let (asked, ()) = tokio::join!(asking, serving);
-        assert_eq!(what(asked, address.port()), says.map_err(str::to_owned), "{bytes:?}");
+        assert_eq!(what(asked, address.port()), expected.map_err(str::to_owned), "{bytes:?}");
     }
 }
 
 #[tokio::test]
-async fn headers_of_the_probe_replace_the_default_ones() {
+async fn probe_headers_override_defaults() {
     let (listener, address) = listen().await;
     let headers = [("Host".into(), "shop.example".into()), ("X-Probe".into(), "1".into())].into();
     let asking = async {
@@ -70,7 +70,7 @@ async fn headers_of_the_probe_replace_the_default_ones() {
 }
 
 #[tokio::test]
-async fn any_certificate_will_do() {
+async fn https_accepts_any_certificate() {
     dray_proto::tls::install_crypto();
     let made = rcgen::generate_simple_self_signed(["elsewhere.example".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
@@ -91,7 +91,7 @@ async fn any_certificate_will_do() {
 }
 
 #[tokio::test]
-async fn nobody_who_listens_is_a_failure() {
+async fn connection_refused_fails_probe() {
     let (listener, address) = listen().await;
     drop(listener);
     let asked = connect(Ipv4Addr::LOCALHOST, address.port()).await.map(drop);
@@ -99,15 +99,15 @@ async fn nobody_who_listens_is_a_failure() {
 }
 
 #[tokio::test]
-async fn the_standard_health_service_of_grpc_is_asked() {
+async fn grpc_probe_uses_standard_health_service() {
     let (listener, address) = listen().await;
     let (reporter, service) = tonic_health::server::health_reporter();
     reporter.set_service_status("shop", tonic_health::ServingStatus::NotServing).await;
     let server = tonic::transport::Server::builder().add_service(service);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    for (service, says) in
+    for (service, expected) in
         [("", Ok(())), ("shop", Err("NOT_SERVING from :PORT")), ("other", Err("gRPC NotFound from :PORT"))]
     {
-        assert_eq!(what(serving(address, service).await, address.port()), says.map_err(str::to_owned));
+        assert_eq!(what(check_grpc(address, service).await, address.port()), expected.map_err(str::to_owned));
     }
 }

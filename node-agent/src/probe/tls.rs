@@ -18,16 +18,16 @@ pub(super) async fn connect(stream: TcpStream, ip: IpAddr) -> io::Result<TlsStre
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anybody))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCert))
         .with_no_client_auth();
     TlsConnector::from(Arc::new(config)).connect(ServerName::IpAddress(ip.into()), stream).await
 }
 
 /// A verifier that accepts every server certificate.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAnyCert;
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _certificate: &CertificateDer<'_>,

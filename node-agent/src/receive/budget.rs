@@ -9,31 +9,31 @@ use container_checkpoint::PAGE_BYTES;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A task may grow during migration, so it may send this multiple of its declared size, plus
-/// [`GROWTH_BYTES`].
-const GROWTH: u64 = 4;
-/// Bytes that any task may send in addition to [`GROWTH`] times its declared size.
-const GROWTH_BYTES: u64 = 1 << 30;
+/// [`GROWTH_ALLOWANCE_BYTES`].
+const MAX_GROWTH_FACTOR: u64 = 4;
+/// Bytes that any task may send in addition to [`MAX_GROWTH_FACTOR`] times its declared size.
+const GROWTH_ALLOWANCE_BYTES: u64 = 1 << 30;
 
 /// Total bytes of memory reserved for incoming migrations. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Budget(Arc<Mutex<u64>>);
+pub(crate) struct MemoryBudget(Arc<Mutex<u64>>);
 
 /// Memory reserved for one incoming task. Dropped when the transfer completes, because the kernel's own
 /// accounting then includes that memory.
 #[derive(Debug)]
-pub(super) struct Share {
-    budget: Budget,
+pub(super) struct MemoryReservation {
+    budget: MemoryBudget,
     pub(super) bytes: u64,
 }
 
-impl Budget {
+impl MemoryBudget {
     /// Reserves memory for a task with a declared size of `needs_bytes`.
-    pub(super) fn share(&self, needs_bytes: u64) -> Result<Share> {
+    pub(super) fn reserve(&self, needs_bytes: u64) -> Result<MemoryReservation> {
         let available = available()?;
         let mut shared = self.lock();
-        let bytes = share(available, *shared, needs_bytes);
+        let bytes = reservation_size(available, *shared, needs_bytes);
         *shared += bytes;
-        Ok(Share { budget: self.clone(), bytes })
+        Ok(MemoryReservation { budget: self.clone(), bytes })
     }
 
     fn lock(&self) -> MutexGuard<'_, u64> {
@@ -41,7 +41,7 @@ impl Budget {
     }
 }
 
-impl Drop for Share {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         *self.budget.lock() -= self.bytes;
     }
@@ -50,14 +50,14 @@ impl Drop for Share {
 /// Computes the size of a reservation: twice the task's declared size, if available. Memory that was already
 /// received counts both as reserved and as no longer free, so the result may be too small but never too
 /// large.
-fn share(available: u64, shared: u64, needs_bytes: u64) -> u64 {
+fn reservation_size(available: u64, shared: u64, needs_bytes: u64) -> u64 {
     let rest = (available / 2).saturating_sub(shared);
     needs_bytes.saturating_mul(2).min(rest) / PAGE_BYTES * PAGE_BYTES
 }
 
 /// Returns the maximum number of bytes that a well-behaved source sends for a task of `needs_bytes`.
-pub(super) fn most_bytes(needs_bytes: u64) -> u64 {
-    needs_bytes.saturating_mul(GROWTH).saturating_add(GROWTH_BYTES)
+pub(super) fn max_transfer_bytes(needs_bytes: u64) -> u64 {
+    needs_bytes.saturating_mul(MAX_GROWTH_FACTOR).saturating_add(GROWTH_ALLOWANCE_BYTES)
 }
 
 fn available() -> Result<u64> {
@@ -74,7 +74,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn all_shares_together_leave_half() {
+    fn reservations_use_at_most_half_of_memory() {
         for (available, shared, needs, expected) in [
             (16 * GIB, 0, GIB, 2 * GIB),
             (16 * GIB, 0, 100 * GIB, 8 * GIB),
@@ -83,17 +83,17 @@ mod tests {
             (16 * GIB, 9 * GIB, GIB, 0),
             (16 * GIB, 0, 5000, 8192),
         ] {
-            assert_eq!(share(available, shared, needs), expected, "{available} {shared} {needs}");
+            assert_eq!(reservation_size(available, shared, needs), expected, "{available} {shared} {needs}");
         }
     }
 
     #[test]
-    fn a_share_is_given_back() {
-        let budget = Budget::default();
-        let all = budget.share(1 << 60).unwrap();
+    fn reservation_is_released_on_drop() {
+        let budget = MemoryBudget::default();
+        let all = budget.reserve(1 << 60).unwrap();
         assert!(all.bytes > 0);
         // Not necessarily zero: more memory may have become available in the meantime.
-        assert!(budget.share(1 << 60).unwrap().bytes < all.bytes / 2);
+        assert!(budget.reserve(1 << 60).unwrap().bytes < all.bytes / 2);
         drop(all);
         assert_eq!(*budget.lock(), 0);
     }

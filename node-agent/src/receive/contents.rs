@@ -1,8 +1,8 @@
 //! Implements `verify: contents` for files and volumes on the target. The shim verifies memory after
 //! restoring the processes.
 
-use super::unpack::Files;
-use crate::instance::{dump_dir, members, volumes};
+use super::unpack::ArchiveDestination;
+use crate::instance::{dump_dir, list_containers, volumes};
 use crate::machine::Machine;
 use crate::transfer::{Archive, TreeChecksums};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,30 +15,30 @@ use std::collections::BTreeMap;
 pub(super) fn verify(
     machine: &Machine,
     id: &InstanceId,
-    files: &BTreeMap<Archive, Files>,
+    files: &BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
-    for member in members(machine, id)? {
-        let is_dumped = files.contains_key(&Archive::Checkpoint.of(member.companion()));
+    for member in list_containers(machine, id)? {
+        let is_dumped = files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
         let is_covered = !is_dumped || has_contents(&dump_dir(machine, &member));
         ensure!(
             is_covered,
             "content verification failed: the source sent no checksums of the memory of {member}"
         );
     }
-    if let Some(archive) = unlisted(files.keys(), expected) {
+    if let Some(archive) = find_without_checksums(files.keys(), expected) {
         bail!("content verification failed: the source sent no checksums of the {archive}");
     }
     let homes = volumes(machine, id)?;
     for (name, source) in expected {
         let archive: Archive = name.parse()?;
         let target = match (files.get(&archive), &archive) {
-            (Some(Files::Tree(tree)), _) => tree.checksums(&archive.label()),
-            (Some(Files::Blocks(_)), Archive::Blocks(volume)) if homes.contains_key(volume) => {
-                Checksums::of_image(&archive.label(), &homes[volume].arriving())
+            (Some(ArchiveDestination::Tree(tree)), _) => tree.checksums(&archive.label()),
+            (Some(ArchiveDestination::Blocks(_)), Archive::Blocks(volume)) if homes.contains_key(volume) => {
+                Checksums::of_image(&archive.label(), &homes[volume].incoming_image())
             }
             // With no checksums, every entry is reported as missing.
-            (Some(Files::Blocks(_)) | None, _) => Ok(Checksums::default()),
+            (Some(ArchiveDestination::Blocks(_)) | None, _) => Ok(Checksums::default()),
         };
         source.compare(&target.with_context(|| format!("failed to compute checksums of the {archive}"))?)?;
     }
@@ -46,7 +46,7 @@ pub(super) fn verify(
 }
 
 /// Finds a received archive that requires verification but has no checksums.
-fn unlisted<'a>(
+fn find_without_checksums<'a>(
     mut arrived: impl Iterator<Item = &'a Archive>,
     expected: &TreeChecksums,
 ) -> Option<&'a Archive> {
@@ -61,10 +61,11 @@ mod tests {
     #[test]
     fn every_tree_and_volume_needs_checksums() {
         let volume = Archive::Blocks("data".into());
-        let arrived = [Archive::Checkpoint.of(Some("side")), Archive::Log, Archive::Files, volume.clone()];
+        let arrived =
+            [Archive::Checkpoint.for_container(Some("side")), Archive::Log, Archive::Files, volume.clone()];
         let mut expected = TreeChecksums::from([(Archive::Files.to_string(), Checksums::default())]);
-        assert_eq!(unlisted(arrived.iter(), &expected), Some(&volume));
+        assert_eq!(find_without_checksums(arrived.iter(), &expected), Some(&volume));
         expected.insert(volume.to_string(), Checksums::default());
-        assert_eq!(unlisted(arrived.iter(), &expected), None);
+        assert_eq!(find_without_checksums(arrived.iter(), &expected), None);
     }
 }

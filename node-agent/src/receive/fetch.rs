@@ -9,17 +9,17 @@
 //! reconnects. Memory is lost only if the source reports that it no longer has it, or if the leader has
 //! declared the source lost and this node can't reach it either. The pager then kills the container.
 
-use super::Target;
-use crate::instance::{Member, active, find};
-use crate::transfer::{Watched, decode, process_number, runs};
+use super::MigrationTarget;
+use crate::instance::{InstanceContainer, active_containers, find};
+use crate::transfer::{LiveProgress, decode, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::pager::supply::{Line, SUPPLY_BYTES_MAX, Supply, Want};
+use container_checkpoint::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
 use container_checkpoint::{Ranges, Span};
-use container_runtime::{Adopted, Container, Phase};
+use container_runtime::{Adopted, Container, ContainerPhase};
 use dray_model::assignment::{Assignment, MigrationAssignment};
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::Peer;
 use dray_proto::v1::pages_request::Message;
 use dray_proto::v1::peer_client::PeerClient;
@@ -36,40 +36,40 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 /// Delay before reconnecting to the source.
-const SOURCE_RETRY_PAUSE: Duration = Duration::from_millis(200);
+const SOURCE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Polling interval for a sidecar whose restore has not started yet.
-const COMPANION_PAUSE: Duration = Duration::from_millis(2);
+const SIDECAR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Timeout for a response from the source.
-const SOURCE_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of outstanding page requests per stream. Further requests queue in the pager.
-const WANTS: usize = 1024;
+const MAX_PENDING_REQUESTS: usize = 1024;
 
 /// Why a post-copy fetch session failed.
-enum Broken {
+enum FetchError {
     /// The remaining memory is permanently lost.
     Lost(String),
     /// A transient failure that can be retried.
-    Cut(anyhow::Error),
+    Transient(anyhow::Error),
 }
 
-impl<E: Into<anyhow::Error>> From<E> for Broken {
-    fn from(error: E) -> Broken {
-        Broken::Cut(error.into())
+impl<E: Into<anyhow::Error>> From<E> for FetchError {
+    fn from(error: E) -> FetchError {
+        FetchError::Transient(error.into())
     }
 }
 
 /// Classifies a gRPC error from the source as memory loss or a transient failure.
-fn broken(status: &Status) -> Broken {
+fn classify(status: &Status) -> FetchError {
     match status.code() {
-        Code::NotFound | Code::DataLoss => Broken::Lost(status.message().to_owned()),
-        _ => Broken::Cut(anyhow!("{}: {}", status.code(), status.message())),
+        Code::NotFound | Code::DataLoss => FetchError::Lost(status.message().to_owned()),
+        _ => FetchError::Transient(anyhow!("{}: {}", status.code(), status.message())),
     }
 }
 
 /// Starts fetching an instance's missing memory in the background. Does nothing unless its migration allows
 /// post-copy.
-pub(crate) fn fetch(target: &Target, id: &InstanceId) {
+pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
     let (target, id) = (target.clone(), id.clone());
     tokio::spawn(async move {
         let mut assignment = target.node.watch_assignment();
@@ -77,14 +77,14 @@ pub(crate) fn fetch(target: &Target, id: &InstanceId) {
         let known = assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
         let Some(migration) = known.ok().and_then(|now| incoming(&now, &id)) else { return };
         let members = loop {
-            match active(&target.machine, &id) {
+            match active_containers(&target.machine, &id) {
                 Ok(members) => break members,
                 Err(error) => tracing::warn!(instance = %id, "failed to list containers: {error:#}"),
             }
-            tokio::time::sleep(SOURCE_RETRY_PAUSE).await;
+            tokio::time::sleep(SOURCE_RETRY_DELAY).await;
         };
-        join_all(members.iter().map(|member| keep(&target, member))).await;
-        target.transfers.forget(migration.migration);
+        join_all(members.iter().map(|member| fetch_until_done(&target, member))).await;
+        target.transfers.remove(migration.migration);
     });
 }
 
@@ -93,164 +93,171 @@ pub(crate) fn fetch(target: &Target, id: &InstanceId) {
 fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
     let ours = |m: &&MigrationAssignment| {
         let task = &m.task;
-        m.side == Side::Target && m.terms.is_postcopy() && (&task.task, task.epoch) == (&id.task, id.epoch)
+        m.side == Side::Target && m.params.is_postcopy() && (&task.task, task.epoch) == (&id.task, id.epoch)
     };
     assignment.migrations.values().find(ours).cloned()
 }
 
 /// Returns whether a leader has declared the source lost. The persisted assignment doesn't count.
-fn is_given_up(assignment: &Assignment, id: &InstanceId) -> bool {
+fn is_source_lost(assignment: &Assignment, id: &InstanceId) -> bool {
     let lost = incoming(assignment, id).is_none_or(|migration| migration.peer_lost);
     lost && assignment.generation > 0
 }
 
 /// Fetches pages until the container has all of its memory or is gone.
-async fn keep(target: &Target, member: &Member) {
+async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) {
     let id = &member.instance;
-    while let Some(container) = filling(target, member).await {
+    while let Some(container) = paging_container(target, member).await {
         let migration = incoming(&target.node.assignment(), id);
         let lost = match migration {
             None => Some("the migration source has released the memory".to_owned()),
             Some(migration) => match session(target, (&container, member.number), &migration).await {
                 Ok(()) => None,
-                Err(Broken::Lost(reason)) => Some(reason),
-                Err(Broken::Cut(error)) => {
+                Err(FetchError::Lost(reason)) => Some(reason),
+                Err(FetchError::Transient(error)) => {
                     tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
-                    let lost = is_given_up(&target.node.assignment(), id);
+                    let lost = is_source_lost(&target.node.assignment(), id);
                     lost.then(|| format!("{} was lost before the post-copy completed", migration.peer))
                 }
             },
         };
         if let Some(reason) = lost
-            && let Err(error) = give_up(&container, &reason).await
+            && let Err(error) = report_memory_lost(&container, &reason).await
         {
             tracing::warn!(instance = %id, "failed to notify the pager of lost memory: {error:#}");
         }
-        tokio::time::sleep(SOURCE_RETRY_PAUSE).await;
+        tokio::time::sleep(SOURCE_RETRY_DELAY).await;
     }
 }
 
 /// Returns the container if a pager is populating its memory, or is about to.
-async fn filling(target: &Target, id: &Member) -> Option<Container> {
+async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> Option<Container> {
     loop {
         let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else { return None };
-        if state.phase != Phase::Prepared {
-            return (state.filling || state.phase == Phase::Restoring).then_some(container);
+        if state.phase != ContainerPhase::Prepared {
+            return (state.loading_pages || state.phase == ContainerPhase::Restoring).then_some(container);
         }
-        tokio::time::sleep(COMPANION_PAUSE).await;
+        tokio::time::sleep(SIDECAR_POLL_INTERVAL).await;
     }
 }
 
 /// Notifies the pager that the remaining memory is lost.
-async fn give_up(container: &Container, reason: &str) -> Result<()> {
-    let line = attend(container.supply()?)?;
-    bring(&line, Supply::Lost { reason }).await?;
+async fn report_memory_lost(container: &Container, reason: &str) -> Result<()> {
+    let line = register_async(container.supply_pages()?)?;
+    send_to_pager(&line, PageResponse::Lost { reason }).await?;
     // The pager closes the connection once it has received the message.
-    while line.async_io(Interest::READABLE, Line::wanted).await?.is_some() {}
+    while line.async_io(Interest::READABLE, PagerConnection::recv_request).await?.is_some() {}
     Ok(())
 }
 
 #[expect(deprecated, reason = "the pager connection owns its descriptor, and the replacement API is unsafe")]
-fn attend(line: Line) -> io::Result<AsyncFd<Line>> {
+fn register_async(line: PagerConnection) -> io::Result<AsyncFd<PagerConnection>> {
     AsyncFd::new(line)
 }
 
-async fn bring(line: &AsyncFd<Line>, supply: Supply<'_>) -> io::Result<()> {
-    line.async_io(Interest::WRITABLE, |line| line.supply(supply)).await
+async fn send_to_pager(line: &AsyncFd<PagerConnection>, supply: PageResponse<'_>) -> io::Result<()> {
+    line.async_io(Interest::WRITABLE, |line| line.send_response(supply)).await
 }
 
 /// Serves the pager's page requests from the source until the pager disconnects.
 async fn session(
-    target: &Target,
+    target: &MigrationTarget,
     (container, number): (&Container, u32),
     migration: &MigrationAssignment,
-) -> Result<(), Broken> {
-    let channel = target
-        .machine
-        .credentials
-        .channel_to(&migration.peer_address.to_string(), Whom::Exactly(Peer::Node(migration.peer.clone())))?;
-    let mut urgent = Lane::open(channel.clone(), migration.migration, number, false).await?;
-    let mut background = Lane::open(channel, migration.migration, number, true).await?;
+) -> Result<(), FetchError> {
+    let channel = target.machine.credentials.channel_to(
+        &migration.peer_address.to_string(),
+        ExpectedPeer::Exactly(Peer::Node(migration.peer.clone())),
+    )?;
+    let mut urgent = PageStream::open(channel.clone(), migration.migration, number, false).await?;
+    let mut background = PageStream::open(channel, migration.migration, number, true).await?;
     let container = container.clone();
-    let line = target.machine.blocking(move |_| Ok(container.supply()?)).await?;
-    let line = attend(line)?;
+    let line = target.machine.blocking(move |_| Ok(container.supply_pages()?)).await?;
+    let line = register_async(line)?;
     loop {
-        let waits = !urgent.asked.is_empty() || !background.asked.is_empty();
-        let has_room = urgent.has_room() && background.has_room();
+        let waits = !urgent.pending.is_empty() || !background.pending.is_empty();
+        let has_room = urgent.has_capacity() && background.has_capacity();
         tokio::select! {
             biased;
             // All arms are cancel-safe: none has consumed a message while it is pending.
-            answer = urgent.answers.message() => urgent.take(&line, answer).await?,
-            wanted = line.async_io(Interest::READABLE, Line::wanted), if has_room => {
+            answer = urgent.responses.message() => urgent.handle_response(&line, answer).await?,
+            wanted = line.async_io(Interest::READABLE, PagerConnection::recv_request), if has_room => {
                 let Some(want) = wanted? else { return Ok(()) };
-                let watched = Watched::fetching(want.left_bytes);
-                target.transfers.show(migration.migration, watched);
-                if want.urgent { urgent.ask(want)? } else { background.ask(want)? }
+                let watched = LiveProgress::fetching(want.left_bytes);
+                target.transfers.publish(migration.migration, watched);
+                if want.urgent { urgent.request(want)? } else { background.request(want)? }
             }
-            answer = background.answers.message() => background.take(&line, answer).await?,
-            () = tokio::time::sleep(SOURCE_ANSWER_TIMEOUT), if waits => {
-                return Err(Broken::Cut(anyhow!("timed out waiting for pages from {}", migration.peer)));
+            answer = background.responses.message() => background.handle_response(&line, answer).await?,
+            () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if waits => {
+                return Err(FetchError::Transient(anyhow!("timed out waiting for pages from {}", migration.peer)));
             }
         }
     }
 }
 
 /// A page request stream to the source. Responses arrive in request order.
-struct Lane {
+struct PageStream {
     /// Index of the container whose memory is fetched.
     container: u32,
-    questions: mpsc::Sender<PagesRequest>,
-    answers: Streaming<PagesResponse>,
-    asked: VecDeque<Want>,
+    requests: mpsc::Sender<PagesRequest>,
+    responses: Streaming<PagesResponse>,
+    pending: VecDeque<PageRequest>,
 }
 
-impl Lane {
+impl PageStream {
     async fn open(
         channel: Channel,
         migration: MigrationId,
         container: u32,
         background: bool,
-    ) -> Result<Lane, Broken> {
+    ) -> Result<PageStream, FetchError> {
         // One extra slot for the start message.
-        let (questions, stream) = mpsc::channel(WANTS + 1);
+        let (requests, stream) = mpsc::channel(MAX_PENDING_REQUESTS + 1);
         let start = PagesStart { migration: migration.to_string(), background };
-        questions.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
+        requests.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
         let mut source = PeerClient::new(channel);
         let opened = source.pages(ReceiverStream::new(stream));
-        let opened =
-            tokio::time::timeout(SOURCE_ANSWER_TIMEOUT, opened).await.context("timed out opening a page stream to the source")?;
-        let answers = opened.map_err(|status| broken(&status))?.into_inner();
-        Ok(Lane { container, questions, answers, asked: VecDeque::new() })
+        let opened = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, opened)
+            .await
+            .context("timed out opening a page stream to the source")?;
+        let responses = opened.map_err(|status| classify(&status))?.into_inner();
+        Ok(PageStream { container, requests, responses, pending: VecDeque::new() })
     }
 
-    fn has_room(&self) -> bool {
-        self.asked.len() < WANTS
+    fn has_capacity(&self) -> bool {
+        self.pending.len() < MAX_PENDING_REQUESTS
     }
 
-    fn ask(&mut self, want: Want) -> Result<()> {
+    fn request(&mut self, want: PageRequest) -> Result<()> {
         let wanted = PagesWanted {
             process: process_number(self.container, want.process),
             runs: runs(&Ranges::from_iter([want.pages])),
         };
-        self.questions.try_send(PagesRequest { message: Some(Message::Wanted(wanted)) })?;
-        self.asked.push_back(want);
+        self.requests.try_send(PagesRequest { message: Some(Message::Wanted(wanted)) })?;
+        self.pending.push_back(want);
         Ok(())
     }
 
     /// Passes a response from the source to the pager.
-    async fn take(
+    async fn handle_response(
         &mut self,
-        line: &AsyncFd<Line>,
+        line: &AsyncFd<PagerConnection>,
         answer: Result<Option<PagesResponse>, Status>,
-    ) -> Result<(), Broken> {
-        let answer = answer.map_err(|status| broken(&status))?.context("the source closed the page stream")?;
-        let want = self.asked.pop_front().context("the source sent an unsolicited page response")?;
+    ) -> Result<(), FetchError> {
+        let answer =
+            answer.map_err(|status| classify(&status))?.context("the source closed the page stream")?;
+        let want = self.pending.pop_front().context("the source sent an unsolicited page response")?;
         Ok(deliver(line, self.container, &want, answer).await?)
     }
 }
 
 /// Sends the pages in a response to the pager. Requested pages that the response omits are zero pages.
-async fn deliver(line: &AsyncFd<Line>, container: u32, want: &Want, answer: PagesResponse) -> Result<()> {
+async fn deliver(
+    line: &AsyncFd<PagerConnection>,
+    container: u32,
+    want: &PageRequest,
+    answer: PagesResponse,
+) -> Result<()> {
     let process = want.process;
     let mut zeros = Ranges::from_iter([want.pages]);
     for message in answer.pages {
@@ -266,12 +273,12 @@ async fn deliver(line: &AsyncFd<Line>, container: u32, want: &Want, answer: Page
             for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
                 let piece = Span { start, end: span.end.min(start + SUPPLY_BYTES_MAX as u64) };
                 let bytes = data.split_to(usize::try_from(piece.bytes())?);
-                bring(line, Supply::Pages { process, address: start, bytes: &bytes }).await?;
+                send_to_pager(line, PageResponse::Pages { process, address: start, bytes: &bytes }).await?;
             }
         }
     }
     for pages in zeros.iter() {
-        bring(line, Supply::Zero { process, pages }).await?;
+        send_to_pager(line, PageResponse::Zero { process, pages }).await?;
     }
     Ok(())
 }

@@ -8,14 +8,16 @@
 //! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its queue, and the
 //! error surfaces on the next send to that queue.
 
-use super::store::{Storing, Word};
-use super::unpack::{Coming, Files, Taken, take};
-use super::{Target, contents};
-use crate::clock::Clock;
+use super::store::{PageWriter, StoreCommand};
+use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
+use super::{MigrationTarget, contents};
+use crate::clock::Stopwatch;
 use crate::failpoint;
 use crate::instance::{trees, volumes};
 use crate::machine::Machine;
-use crate::transfer::{ARCHIVE_ITEMS, Archive, Note, Part, Reader, TreeChecksums, payload};
+use crate::transfer::{
+    ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, TaskMetadata, TreeChecksums, payload,
+};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::SealedStore;
@@ -30,40 +32,40 @@ const OPEN_ARCHIVES_MAX: usize = 64;
 
 /// The data received so far for one incoming task.
 pub(crate) struct Inbox {
-    target: Target,
-    coming: Coming,
+    target: MigrationTarget,
+    incoming: IncomingTask,
     bytes: u64,
-    open: BTreeMap<String, Unpacking>,
+    open: BTreeMap<String, ArchiveWorker>,
     /// Archives whose last chunk has been received, but may not be written yet.
-    ending: Vec<Unpacking>,
+    finishing: Vec<ArchiveWorker>,
     /// State of each file archive between pre-copy rounds.
-    files: BTreeMap<Archive, Files>,
-    note: Option<Note>,
+    files: BTreeMap<Archive, ArchiveDestination>,
+    metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
-    storing: Option<Storing>,
+    page_writer: Option<PageWriter>,
     /// The thread that syncs received files to disk.
     flushing: Option<JoinHandle<()>>,
 }
 
 /// The result of a completed transfer, which is the input to the restore.
-pub(crate) struct Received {
-    pub(crate) note: Note,
+pub(crate) struct ReceivedTask {
+    pub(crate) metadata: TaskMetadata,
     /// Memory that was sent as pages, by container index. Empty if the CRIU images contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
 }
 
 impl Inbox {
-    pub(crate) fn new(target: &Target, coming: Coming) -> Inbox {
+    pub(crate) fn new(target: &MigrationTarget, incoming: IncomingTask) -> Inbox {
         Inbox {
             target: target.clone(),
-            coming,
+            incoming,
             bytes: 0,
             open: BTreeMap::new(),
-            ending: Vec::new(),
+            finishing: Vec::new(),
             files: BTreeMap::new(),
-            note: None,
+            metadata: None,
             checksums: None,
-            storing: None,
+            page_writer: None,
             flushing: None,
         }
     }
@@ -77,8 +79,8 @@ impl Inbox {
     pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
             // A new round of this archive must wait until the previous round is written.
-            if self.ending.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
-                self.settle().await?;
+            if self.finishing.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
+                self.drain().await?;
             }
             ensure!(
                 self.open.len() < OPEN_ARCHIVES_MAX,
@@ -86,55 +88,55 @@ impl Inbox {
             );
             let archive: Archive = chunk.archive.parse()?;
             let files = self.files.remove(&archive);
-            let begun = Unpacking::begin(&self.target, &self.coming, archive, files);
+            let begun = ArchiveWorker::spawn(&self.target, &self.incoming, archive, files);
             self.open.insert(chunk.archive.clone(), begun);
         }
         let Some(unpacking) = self.open.get(&chunk.archive) else { return Ok(()) };
-        let part = Part::Data { coding: chunk.coding, data: chunk.data };
+        let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
         let fed = unpacking.feed(part, chunk.last).await;
         if (chunk.last || fed.is_err())
             && let Some(unpacking) = self.open.remove(&chunk.archive)
         {
-            self.ending.push(unpacking);
+            self.finishing.push(unpacking);
         }
-        if fed.is_err() { self.settle().await.map(drop) } else { Ok(()) }
+        if fed.is_err() { self.drain().await.map(drop) } else { Ok(()) }
     }
 
     /// Passes pages, or an update about pages, to the page store.
-    pub(crate) async fn memory(&mut self, word: Word) -> Result<()> {
-        let storing = match self.storing.take() {
+    pub(crate) async fn memory(&mut self, command: StoreCommand) -> Result<()> {
+        let storing = match self.page_writer.take() {
             Some(storing) => storing,
             None => {
                 failpoint::reach(&self.target.machine.config.name, "target-receiving-pages").await?;
-                Storing::begin(&self.target, &self.coming.id, self.coming.needs.memory_bytes)?
+                PageWriter::spawn(&self.target, &self.incoming.id, self.incoming.needs.memory_bytes)?
             }
         };
-        let taken = storing.put(word).await;
-        self.keep(storing, taken).await
+        let taken = storing.put(command).await;
+        self.retain_page_writer(storing, taken).await
     }
 
     /// Retains the page writer for later messages, or returns its error if its thread has exited.
-    async fn keep(&mut self, storing: Storing, goes_on: bool) -> Result<()> {
-        if goes_on {
-            self.storing = Some(storing);
+    async fn retain_page_writer(&mut self, storing: PageWriter, is_running: bool) -> Result<()> {
+        if is_running {
+            self.page_writer = Some(storing);
             return Ok(());
         }
-        let ended = storing.end().await;
+        let ended = storing.finish().await;
         Err(ended.err().unwrap_or_else(|| anyhow!("page store thread exited unexpectedly")))
     }
 
     /// Waits until all received data has been written. Returns the number of bytes received.
-    pub(crate) async fn settle(&mut self) -> Result<u64> {
-        if let Some(storing) = self.storing.take() {
-            let settled = storing.settle().await;
-            self.keep(storing, settled).await?;
+    pub(crate) async fn drain(&mut self) -> Result<u64> {
+        if let Some(storing) = self.page_writer.take() {
+            let settled = storing.drain().await;
+            self.retain_page_writer(storing, settled).await?;
         }
-        for unpacking in std::mem::take(&mut self.ending) {
+        for unpacking in std::mem::take(&mut self.finishing) {
             let archive = unpacking.archive.clone();
-            match unpacking.end().await? {
-                Taken::Note(note) => self.note = Some(note),
-                Taken::Checksums(list) => self.checksums = Some(list),
-                Taken::Files(files) => drop(self.files.insert(archive, files)),
+            match unpacking.join().await? {
+                UnpackedArchive::Metadata(note) => self.metadata = Some(note),
+                UnpackedArchive::Checksums(list) => self.checksums = Some(list),
+                UnpackedArchive::Files(files) => drop(self.files.insert(archive, files)),
             }
         }
         Ok(self.bytes)
@@ -146,7 +148,7 @@ impl Inbox {
         if self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished()) {
             return;
         }
-        let (machine, id) = (self.target.machine.clone(), self.coming.id.clone());
+        let (machine, id) = (self.target.machine.clone(), self.incoming.id.clone());
         self.flushing = Some(tokio::task::spawn_blocking(move || {
             let flush = || {
                 // The directories don't exist yet in the first round.
@@ -160,42 +162,46 @@ impl Inbox {
     }
 
     /// Completes the transfer after the last message. Fails if any data is missing.
-    pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Clock) -> Result<Received> {
-        self.settle().await?;
+    pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Stopwatch) -> Result<ReceivedTask> {
+        self.drain().await?;
         ensure!(self.open.is_empty(), "the source ended the transfer with an incomplete archive");
         ensure!(self.bytes == sent_bytes, "received {} bytes, but the source sent {sent_bytes}", self.bytes);
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
-        if let Some(storing) = self.storing {
-            for (container, store) in storing.end().await? {
+        if let Some(storing) = self.page_writer {
+            for (container, store) in storing.finish().await? {
                 memory.insert(container, store.seal().context("failed to seal the page store")?);
             }
         }
         clock.lap("receive");
         // If checksums are required but were not sent, an empty list makes verification fail.
-        let required = (self.coming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
+        let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
-            let id = self.coming.id.clone();
+            let id = self.incoming.id.clone();
             let verify =
                 move |machine: &Machine| contents::verify(machine, &id, &files, &expected).map(|()| files);
             files = self.target.machine.blocking(verify).await?;
             clock.lap("checksums");
         }
-        if !self.coming.volumes.is_empty() {
-            complete_volumes(&self.target.machine, self.coming.clone(), files).await?;
+        if !self.incoming.volumes.is_empty() {
+            complete_volumes(&self.target.machine, self.incoming.clone(), files).await?;
             clock.lap("volumes");
         }
         failpoint::reach(&self.target.machine.config.name, "target-sealed").await?;
-        Ok(Received { note: self.note.context("the source sent no task metadata")?, memory })
+        Ok(ReceivedTask { metadata: self.metadata.context("the source sent no task metadata")?, memory })
     }
 }
 
 /// Syncs a task's volumes to disk and mounts them. Data that the task has synced must not exist only in this
 /// node's page cache.
-async fn complete_volumes(machine: &Machine, coming: Coming, files: BTreeMap<Archive, Files>) -> Result<()> {
+async fn complete_volumes(
+    machine: &Machine,
+    coming: IncomingTask,
+    files: BTreeMap<Archive, ArchiveDestination>,
+) -> Result<()> {
     let complete = move |machine: &Machine| {
         for files in files.into_values() {
-            if let Files::Blocks(mut volume) = files {
+            if let ArchiveDestination::Blocks(mut volume) = files {
                 volume.finish()?;
             }
         }
@@ -205,10 +211,10 @@ async fn complete_volumes(machine: &Machine, coming: Coming, files: BTreeMap<Arc
 }
 
 /// Mounts the received volumes. Fails if a volume is missing.
-fn mount_volumes(machine: &Machine, coming: &Coming) -> Result<()> {
+fn mount_volumes(machine: &Machine, coming: &IncomingTask) -> Result<()> {
     for (name, home) in volumes(machine, &coming.id)? {
-        if home.arriving().exists() {
-            std::fs::rename(home.arriving(), home.image())?;
+        if home.incoming_image().exists() {
+            std::fs::rename(home.incoming_image(), home.image())?;
         }
         ensure!(home.image().exists(), "the source did not send volume {name}");
         home.mount().with_context(|| format!("failed to mount volume {name}"))?;
@@ -217,34 +223,42 @@ fn mount_volumes(machine: &Machine, coming: &Coming) -> Result<()> {
 }
 
 /// A worker thread that writes one round of an archive as it arrives.
-struct Unpacking {
+struct ArchiveWorker {
     archive: Archive,
-    chunks: mpsc::Sender<Part>,
-    work: JoinHandle<Result<Taken>>,
+    chunks: mpsc::Sender<ArchivePart>,
+    work: JoinHandle<Result<UnpackedArchive>>,
 }
 
 /// The worker thread exited before the end of the archive. The thread's result has the cause.
-struct Ended;
+struct WorkerExited;
 
-impl Unpacking {
-    fn begin(target: &Target, coming: &Coming, archive: Archive, files: Option<Files>) -> Unpacking {
-        let (chunks, parts) = mpsc::channel(ARCHIVE_ITEMS);
+impl ArchiveWorker {
+    fn spawn(
+        target: &MigrationTarget,
+        coming: &IncomingTask,
+        archive: Archive,
+        files: Option<ArchiveDestination>,
+    ) -> ArchiveWorker {
+        let (chunks, parts) = mpsc::channel(ARCHIVE_QUEUE_CAPACITY);
         let (here, who, what) = (target.machine.clone(), coming.clone(), archive.clone());
-        let take = move || take(&here, &who, &what, files, Reader::new(parts));
-        let work = target.life.making.begin(&coming.id, take);
-        Unpacking { archive, chunks, work }
+        let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts));
+        let work = target.lifecycle.workers.spawn(&coming.id, take);
+        ArchiveWorker { archive, chunks, work }
     }
 
-    async fn feed(&self, part: Part, last: bool) -> Result<(), Ended> {
-        self.chunks.send(part).await.map_err(|_| Ended)?;
+    async fn feed(&self, part: ArchivePart, last: bool) -> Result<(), WorkerExited> {
+        self.chunks.send(part).await.map_err(|_| WorkerExited)?;
         if last {
-            self.chunks.send(Part::Done).await.map_err(|_| Ended)?;
+            self.chunks.send(ArchivePart::Done).await.map_err(|_| WorkerExited)?;
         }
         Ok(())
     }
 
-    async fn end(self) -> Result<Taken> {
+    async fn join(self) -> Result<UnpackedArchive> {
         drop(self.chunks);
-        self.work.await.context("worker thread panicked")?.with_context(|| format!("failed to write the {}", self.archive))
+        self.work
+            .await
+            .context("worker thread panicked")?
+            .with_context(|| format!("failed to write the {}", self.archive))
     }
 }

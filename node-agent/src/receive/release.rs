@@ -1,56 +1,56 @@
 //! Resumes a restored container once this node owns the task.
 
-use super::Target;
+use super::MigrationTarget;
 use crate::failpoint;
-use crate::instance::{active, find, forget_dump, live, restore_io_limits, trees};
-use crate::life::{self, Packets, model_exit};
+use crate::instance::{active_containers, find, live, remove_dump, restore_io_limits, trees};
+use crate::lifecycle::{self, PacketBuffers, model_exit};
 use crate::machine::Machine;
-use agent_core::Event;
+use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::files::sync;
 use container_checkpoint::loopback;
-use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Phase, Process};
+use container_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, RestoreHook, ShimEvent};
 use dray_linux::clock::unix_us;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{Side, Step};
+use dray_model::migration::{MigrationStep, Side};
 use dray_model::task::Exit;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Timeout for a released container to reach the running state.
-const RUN_TIMEOUT: Duration = Duration::from_secs(20);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between attempts to connect a container to the network.
-const CONNECT_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying a failed resume. Short, because clients are waiting.
-pub(crate) const RELEASE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of attempts to connect a container before the whole resume fails and is retried.
-const CONNECT_TRIES: u32 = 5;
+const CONNECT_ATTEMPTS: u32 = 5;
 
 /// Resumes a restored container and returns the outcome as an event.
-pub(crate) async fn release(target: &Target, id: &InstanceId) -> Event {
-    let began_us = unix_us();
-    let began = Instant::now();
+pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> InstanceEvent {
+    let started_us = unix_us();
+    let started = Instant::now();
     let released = async {
-        let (task, lease) = leased(target, id).await?;
+        let (task, lease) = task_with_lease(target, id).await?;
         try_release(target, id, &task, lease).await
     };
     match released.await {
         Ok(frozen_us) => {
-            let took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-            let step = Step { side: Side::Target, name: "resume".into(), began_us, took_us };
-            let freeze_us = frozen_us.map_or(0, |frozen_us| (began_us + took_us).saturating_sub(frozen_us));
-            tokio::join!(settle(&target.machine, id), forget_dump(&target.machine, id));
-            Event::Released { steps: vec![step], freeze_us }
+            let took_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+            let step = MigrationStep { side: Side::Target, name: "resume".into(), started_us, took_us };
+            let freeze_us = frozen_us.map_or(0, |frozen_us| (started_us + took_us).saturating_sub(frozen_us));
+            tokio::join!(sync_files(&target.machine, id), remove_dump(&target.machine, id));
+            InstanceEvent::Released { steps: vec![step], freeze_us }
         }
         Err(error) => {
             tracing::warn!(instance = %id, "failed to resume container: {error:#}");
-            tokio::time::sleep(RELEASE_RETRY_PAUSE).await;
-            match ended(&target.machine, id).await {
-                Some((exit, reason)) => Event::Exited { exit, stable: false, reason },
+            tokio::time::sleep(RELEASE_RETRY_DELAY).await;
+            match exit_status(&target.machine, id).await {
+                Some((exit, reason)) => InstanceEvent::Exited { exit, stable: false, reason },
                 // The container holds the task's only state, so keep it and retry.
-                None => Event::Restored { steps: Vec::new() },
+                None => InstanceEvent::Restored { steps: Vec::new() },
             }
         }
     }
@@ -58,34 +58,34 @@ pub(crate) async fn release(target: &Target, id: &InstanceId) -> Event {
 
 /// Returns the exit status and reason of a restored container, or `None` if it hasn't exited or its state is
 /// unknown.
-pub(super) async fn ended(machine: &Machine, id: &InstanceId) -> Option<(Exit, Option<String>)> {
-    let state = match timeout(RUN_TIMEOUT, find(machine, id)).await {
+pub(super) async fn exit_status(machine: &Machine, id: &InstanceId) -> Option<(Exit, Option<String>)> {
+    let state = match timeout(RESUME_TIMEOUT, find(machine, id)).await {
         // An unresponsive shim may still be running the container.
         Err(_) => return None,
-        Ok(Ok(Adopted::Live(_, state))) if state.phase != Phase::Exited => return None,
+        Ok(Ok(Adopted::Live(_, state))) if state.phase != ContainerPhase::Exited => return None,
         Ok(Ok(Adopted::Live(_, state) | Adopted::Dead(Some(state)))) => state.exit,
         Ok(Ok(Adopted::Dead(None)) | Err(_)) => None,
     };
-    Some(state.map_or((life::lost(), None), |exit| (model_exit(&exit), exit.error)))
+    Some(state.map_or((lifecycle::lost_exit(), None), |exit| (model_exit(&exit), exit.error)))
 }
 
 /// Returns the assigned task and its lease expiry. If the task requires a lease, waits for one.
-async fn leased(target: &Target, id: &InstanceId) -> Result<(TaskAssignment, Option<u64>)> {
+async fn task_with_lease(target: &MigrationTarget, id: &InstanceId) -> Result<(TaskAssignment, Option<u64>)> {
     failpoint::reach(&target.machine.config.name, "target-committed").await?;
     let task = target.node.task(id)?;
-    let lease = life::lease(&target.life, &task).await?;
+    let lease = lifecycle::lease(&target.lifecycle, &task).await?;
     Ok((task, lease))
 }
 
 /// Resumes a restored container. Returns the time at which the source froze it, in Unix µs. Safe to retry
 /// until the container exits.
 pub(super) async fn try_release(
-    target: &Target,
+    target: &MigrationTarget,
     id: &InstanceId,
     task: &TaskAssignment,
     lease: Option<u64>,
 ) -> Result<Option<u64>> {
-    let packets = target.life.packets.take(id);
+    let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
     let resume = async {
         failpoint::reach(&target.machine.config.name, "target-resuming").await?;
@@ -95,10 +95,10 @@ pub(super) async fn try_release(
             // All containers resume together. The main container goes last: while it is still held, a
             // restarted agent releases all of them.
             let mut released = Vec::new();
-            for member in active(machine, &instance)?.iter().rev() {
+            for member in active_containers(machine, &instance)?.iter().rev() {
                 let (container, _) = live(machine, member)?;
-                if container.lease(lease)?.held == Some(Hook::PostRestore) && !member.is_main() {
-                    container.answer(Hook::PostRestore, true)?;
+                if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
+                    container.reply_to_hook(RestoreHook::PostRestore, true)?;
                 }
                 released.push(container);
             }
@@ -133,15 +133,15 @@ async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
     let id = id.clone();
     let open = move |machine: &Machine| {
         let init = live(machine, &id)?.1.init.context("the container has no init process")?;
-        let init = Process::open(init)?.context("the container has exited")?;
-        loopback::open(init.network()?).context("failed to unblock the container's loopback interface")
+        let init = ProcessHandle::open(init)?.context("the container has exited")?;
+        loopback::unblock(init.open_netns()?).context("failed to unblock the container's loopback interface")
     };
     machine.blocking(open).await
 }
 
 /// Syncs the container's files to disk. Data that the container synced on the source must be durable on the
 /// target before the migration completes.
-async fn settle(machine: &Machine, id: &InstanceId) {
+async fn sync_files(machine: &Machine, id: &InstanceId) {
     let name = id.clone();
     let synced = machine
         .blocking(move |machine| trees(machine, &name)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?)));
@@ -151,11 +151,16 @@ async fn settle(machine: &Machine, id: &InstanceId) {
 }
 
 /// Connects a container to the network and delivers its buffered incoming and outgoing packets.
-async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, packets: Option<Packets>) -> Result<()> {
+async fn connect(
+    machine: &Machine,
+    id: &InstanceId,
+    ip: Ipv4Addr,
+    packets: Option<PacketBuffers>,
+) -> Result<()> {
     let network = machine.network()?;
     let name = id.to_string();
-    lower_shield(machine, &name, ip).await?;
-    if let Some(Packets { incoming, outgoing, .. }) = packets {
+    unblock_traffic(machine, &name, ip).await?;
+    if let Some(PacketBuffers { incoming, outgoing, .. }) = packets {
         let released = network.release_to_instance(incoming, &name).await.map(drop);
         if let Err(error) = released.and_then(|()| network.release_outgoing(outgoing).map(drop)) {
             // Not fatal: the packets will be retransmitted.
@@ -170,13 +175,13 @@ async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, packets: Opti
 
 /// Unblocks traffic to and from a container. Retries on failure, because a running container must be
 /// reachable.
-async fn lower_shield(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<()> {
+async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<()> {
     let network = machine.network()?;
     for tried in 1.. {
-        match network.lower_shield(name, ip).await {
-            Err(error) if tried < CONNECT_TRIES => {
+        match network.unblock_ingress(name, ip).await {
+            Err(error) if tried < CONNECT_ATTEMPTS => {
                 tracing::warn!(instance = name, tried, "failed to connect container: {error}");
-                tokio::time::sleep(CONNECT_RETRY_PAUSE).await;
+                tokio::time::sleep(CONNECT_RETRY_DELAY).await;
             }
             lowered => return Ok(lowered?),
         }
@@ -188,22 +193,27 @@ async fn lower_shield(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<()>
 /// already resumed it.
 fn run(container: &Container) -> Result<()> {
     let mut events = container.events()?;
-    let deadline = Instant::now() + RUN_TIMEOUT;
+    let deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         match events.next_within(left)?.context("the shim exited")? {
             ShimEvent::State { state } => match state.phase {
-                Phase::Running => return Ok(()),
-                Phase::Exited => return Err(anyhow!("the container has exited")),
-                _ if state.held == Some(Hook::PostRestore) => {
-                    container.answer(Hook::PostRestore, true)?;
+                ContainerPhase::Running => return Ok(()),
+                ContainerPhase::Exited => return Err(anyhow!("the container has exited")),
+                _ if state.held == Some(RestoreHook::PostRestore) => {
+                    container.reply_to_hook(RestoreHook::PostRestore, true)?;
                 }
                 _ => {}
             },
             ShimEvent::Restored { .. } => return Ok(()),
             ShimEvent::RestoreFailed { message } => return Err(anyhow!(message)),
-            ShimEvent::Exited { exit } => return Err(anyhow!("the container exited with code {}", exit.code)),
-            ShimEvent::Fenced | ShimEvent::Unfenced | ShimEvent::Held { .. } | ShimEvent::Filled { .. } => {}
+            ShimEvent::Exited { exit } => {
+                return Err(anyhow!("the container exited with code {}", exit.code));
+            }
+            ShimEvent::Fenced
+            | ShimEvent::Unfenced
+            | ShimEvent::Held { .. }
+            | ShimEvent::PagesLoaded { .. } => {}
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Writes an incoming task's memory to page stores, on a dedicated thread.
 
-use super::Target;
-use super::budget::{Share, most_bytes};
-use crate::instance::members;
-use crate::transfer::{Pages, STORE_ITEMS, container_and_pid, decode, ranges};
+use super::MigrationTarget;
+use super::budget::{MemoryReservation, max_transfer_bytes};
+use crate::instance::list_containers;
+use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, container_and_pid, decode, ranges};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::PAGE_BYTES;
-use container_checkpoint::pages::Store;
+use container_checkpoint::pages::PageStore;
 use dray_model::ids::InstanceId;
 use dray_proto::v1::{MigrateCarried, MigrateDrop, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 /// A command for the page store thread.
-pub(crate) enum Word {
+pub(crate) enum StoreCommand {
     /// Validate, decompress and store pages.
     Pages(MigratePages),
     /// Store pages that are already validated and decompressed.
-    Unpacked(Pages),
+    Decoded(Pages),
     /// Discard previously stored pages.
     Drop(MigrateDrop),
     /// Mark pages as missing, to be fetched by post-copy.
@@ -30,40 +30,40 @@ pub(crate) enum Word {
     /// Record the mappings that are excluded from the CRIU images.
     Carried(MigrateCarried),
     /// Reply once all earlier commands have been applied.
-    Settle(oneshot::Sender<()>),
+    Barrier(oneshot::Sender<()>),
     /// Stop the thread.
-    Last,
+    Stop,
 }
 
 /// Command queues of all page stores that are receiving memory, by instance.
-pub(super) type Stores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<Word>>>;
+pub(super) type ActiveStores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<StoreCommand>>>;
 
 /// Handle to the thread that fills a task's page stores.
-pub(super) struct Storing {
-    words: mpsc::Sender<Word>,
-    work: JoinHandle<Result<BTreeMap<u32, Store>>>,
+pub(super) struct PageWriter {
+    commands: mpsc::Sender<StoreCommand>,
+    work: JoinHandle<Result<BTreeMap<u32, PageStore>>>,
     /// Held until the transfer completes.
-    _share: Share,
-    _arriving: Arriving,
+    _reservation: MemoryReservation,
+    _registration: StoreRegistration,
 }
 
 /// Makes a page store visible to parallel memory streams until dropped.
-struct Arriving {
-    stores: Stores,
+struct StoreRegistration {
+    stores: ActiveStores,
     id: InstanceId,
 }
 
-impl Drop for Arriving {
+impl Drop for StoreRegistration {
     fn drop(&mut self) {
         self.stores.send_modify(|stores| drop(stores.remove(&self.id)));
     }
 }
 
-impl Storing {
+impl PageWriter {
     /// Starts the page store thread for a task with a declared size of `needs_bytes`.
-    pub(super) fn begin(target: &Target, id: &InstanceId, needs_bytes: u64) -> Result<Storing> {
-        let share = target.budget.share(needs_bytes)?;
-        let containers = members(&target.machine, id)?.len() as u64;
+    pub(super) fn spawn(target: &MigrationTarget, id: &InstanceId, needs_bytes: u64) -> Result<PageWriter> {
+        let share = target.budget.reserve(needs_bytes)?;
+        let containers = list_containers(&target.machine, id)?.len() as u64;
         // The memory usage per container is unknown, so split the reservation only if it is too small for the
         // whole task.
         let store_bytes = if share.bytes >= needs_bytes {
@@ -71,7 +71,7 @@ impl Storing {
         } else {
             share.bytes / containers / PAGE_BYTES * PAGE_BYTES
         };
-        let mut memory = Memory {
+        let mut memory = TaskStores {
             stores: BTreeMap::new(),
             dir: target.machine.config.data_dir.clone(),
             containers,
@@ -79,85 +79,92 @@ impl Storing {
         };
         // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
-        let (words, mut inbox) = mpsc::channel(STORE_ITEMS);
+        let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = tokio::task::spawn_blocking(move || {
-            while let Some(word) = inbox.blocking_recv().filter(|word| !matches!(word, Word::Last)) {
-                perform(&mut memory, word)?;
-                check(memory.stores.values(), needs_bytes)?;
+            while let Some(command) =
+                inbox.blocking_recv().filter(|command| !matches!(command, StoreCommand::Stop))
+            {
+                apply(&mut memory, command)?;
+                check_size_limit(memory.stores.values(), needs_bytes)?;
             }
             Ok(memory.stores)
         });
-        target.stores.send_modify(|stores| drop(stores.insert(id.clone(), words.clone())));
-        let arriving = Arriving { stores: target.stores.clone(), id: id.clone() };
-        Ok(Storing { words, work, _share: share, _arriving: arriving })
+        target.stores.send_modify(|stores| drop(stores.insert(id.clone(), commands.clone())));
+        let arriving = StoreRegistration { stores: target.stores.clone(), id: id.clone() };
+        Ok(PageWriter { commands, work, _reservation: share, _registration: arriving })
     }
 
-    /// Queues a command. Returns `false` if the thread has failed; [`Storing::end`] then returns the error.
-    pub(super) async fn put(&self, word: Word) -> bool {
-        self.words.send(word).await.is_ok()
+    /// Queues a command. Returns `false` if the thread has failed; [`PageWriter::finish`] then returns the error.
+    pub(super) async fn put(&self, command: StoreCommand) -> bool {
+        self.commands.send(command).await.is_ok()
     }
 
     /// Waits until all queued commands have been applied. Returns `false` if the thread has failed.
-    pub(super) async fn settle(&self) -> bool {
+    pub(super) async fn drain(&self) -> bool {
         let (done, settled) = oneshot::channel();
-        self.put(Word::Settle(done)).await && settled.await.is_ok()
+        self.put(StoreCommand::Barrier(done)).await && settled.await.is_ok()
     }
 
     /// Stops the thread. Returns the page stores by container index, or the thread's error.
-    pub(super) async fn end(self) -> Result<BTreeMap<u32, Store>> {
+    pub(super) async fn finish(self) -> Result<BTreeMap<u32, PageStore>> {
         // If the thread has already exited, its result has the cause.
-        let _ = self.words.send(Word::Last).await;
+        let _ = self.commands.send(StoreCommand::Stop).await;
         self.work.await.context("worker thread panicked")?.context("failed to store memory pages")
     }
 }
 
 /// A task's page stores, one per container.
-struct Memory {
-    stores: BTreeMap<u32, Store>,
+struct TaskStores {
+    stores: BTreeMap<u32, PageStore>,
     dir: PathBuf,
     containers: u64,
     /// Maximum bytes that each store may keep in RAM.
     store_bytes: u64,
 }
 
-impl Memory {
+impl TaskStores {
     /// Returns the page store of a process's container, and the process's PID within that container.
-    fn store(&mut self, process: u32) -> Result<(&mut Store, u32)> {
+    fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
-        ensure!(u64::from(container) < self.containers, "process {process} belongs to no container of the task");
+        ensure!(
+            u64::from(container) < self.containers,
+            "process {process} belongs to no container of the task"
+        );
         let store = match self.stores.entry(container) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Store::create(&self.dir, self.store_bytes)?),
+            Entry::Vacant(new) => new.insert(PageStore::create(&self.dir, self.store_bytes)?),
         };
         Ok((store, pid))
     }
 }
 
-fn perform(memory: &mut Memory, word: Word) -> Result<()> {
-    match word {
-        Word::Pages(message) => write(memory, decode(message)?)?,
-        Word::Unpacked(pages) => write(memory, pages)?,
-        Word::Drop(message) => {
+fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
+    match command {
+        StoreCommand::Pages(message) => write(memory, decode(message)?)?,
+        StoreCommand::Decoded(pages) => write(memory, pages)?,
+        StoreCommand::Drop(message) => {
             let (store, pid) = memory.store(message.process)?;
             store.drop_pages(pid, &ranges(&message.runs)?);
         }
-        Word::Missing(message) => {
+        StoreCommand::Missing(message) => {
             let (store, pid) = memory.store(message.process)?;
-            store.miss(pid, &ranges(&message.runs)?)?;
+            store.mark_missing(pid, &ranges(&message.runs)?)?;
         }
-        Word::Forget(process) => memory.store(process).map(|(store, pid)| store.forget(pid))?,
-        Word::Carried(message) => {
+        StoreCommand::Forget(process) => {
+            memory.store(process).map(|(store, pid)| store.remove_process(pid))?
+        }
+        StoreCommand::Carried(message) => {
             let (store, pid) = memory.store(message.process)?;
-            store.set_carried(pid, ranges(&message.runs)?)?;
+            store.set_excluded(pid, ranges(&message.runs)?)?;
         }
         // The send fails only if the caller has stopped waiting.
-        Word::Settle(done) => drop(done.send(())),
-        Word::Last => {}
+        StoreCommand::Barrier(done) => drop(done.send(())),
+        StoreCommand::Stop => {}
     }
     Ok(())
 }
 
-fn write(memory: &mut Memory, pages: Pages) -> Result<()> {
+fn write(memory: &mut TaskStores, pages: Pages) -> Result<()> {
     let (store, pid) = memory.store(pages.process)?;
     let mut rest = pages.data;
     for span in pages.ranges.iter() {
@@ -168,8 +175,9 @@ fn write(memory: &mut Memory, pages: Pages) -> Result<()> {
 }
 
 /// Fails if the source has sent far more memory than it declared, which could fill this node's disk.
-fn check<'a>(stores: impl IntoIterator<Item = &'a Store>, needs_bytes: u64) -> Result<()> {
-    let (bytes, most) = (stores.into_iter().map(Store::bytes).sum::<u64>(), most_bytes(needs_bytes));
+fn check_size_limit<'a>(stores: impl IntoIterator<Item = &'a PageStore>, needs_bytes: u64) -> Result<()> {
+    let (bytes, most) =
+        (stores.into_iter().map(PageStore::bytes).sum::<u64>(), max_transfer_bytes(needs_bytes));
     ensure!(
         bytes <= most,
         "the source exceeded the limit of {most} bytes of memory for a task that declared {needs_bytes} bytes"
@@ -183,13 +191,15 @@ mod tests {
     use container_checkpoint::{Ranges, Span};
 
     #[test]
-    fn a_source_that_sends_without_end_is_refused() {
-        let mut store = Store::create(&std::env::temp_dir(), 1 << 20).unwrap();
+    fn oversized_transfer_is_rejected() {
+        let mut store = PageStore::create(&std::env::temp_dir(), 1 << 20).unwrap();
         let page = 1 << 12;
-        store.miss(1, &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }])).unwrap();
-        check([&store], page).unwrap();
+        store
+            .mark_missing(1, &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }]))
+            .unwrap();
+        check_size_limit([&store], page).unwrap();
         store.write(1, 1 << 40, &[1; 4096]).unwrap();
-        let refused = check([&store], page).unwrap_err().to_string();
+        let refused = check_size_limit([&store], page).unwrap_err().to_string();
         assert!(refused.contains("the source exceeded the limit of 1073758208 bytes"), "{refused}");
     }
 }

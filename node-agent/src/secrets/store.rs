@@ -10,13 +10,13 @@
 //! `directories` is a second tmpfs, because CRIU can't dump an inotify watch on a bind-mounted file if the
 //! container also mounts a directory from the same tmpfs.
 
-use super::Fetched;
+use super::FetchedSecrets;
 use crate::machine::{is_mount_point, private_dir};
 use anyhow::{Context as _, Result, ensure};
 use container_runtime::{Mount, bind_shared, remove_tree};
 use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
-use dray_model::secret::{File, Source, fits_variable};
+use dray_model::secret::{SecretFile, SecretRef, fits_variable};
 use dray_model::spec::Container;
 use dray_proto::v1::SecretContent;
 use prost::Message as _;
@@ -29,32 +29,32 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The plaintext values of each secret or config source.
-pub(super) type Contents = BTreeMap<Source, SecretContent>;
+pub(super) type SecretValues = BTreeMap<SecretRef, SecretContent>;
 
 /// The mounts and environment file through which a container receives its secrets.
 #[derive(Debug, Default)]
-pub(crate) struct Provided {
+pub(crate) struct SecretMounts {
     pub(crate) mounts: Vec<Mount>,
     /// The file with the secret environment variables, if there are any.
     pub(crate) env: Option<PathBuf>,
 }
 
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct SecretStore {
     root: PathBuf,
     directories: PathBuf,
 }
 
-impl Store {
-    pub(super) fn new(root: PathBuf) -> Store {
-        Store { directories: root.join("directories"), root }
+impl SecretStore {
+    pub(super) fn new(root: PathBuf) -> SecretStore {
+        SecretStore { directories: root.join("directories"), root }
     }
 
     pub(super) fn cached(
         &self,
         id: &InstanceId,
         container: &Container,
-        source: &Source,
+        source: &SecretRef,
     ) -> Option<SecretContent> {
         SecretContent::decode(fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice()).ok()
     }
@@ -68,8 +68,8 @@ impl Store {
 
     /// Writes a container's secret files, environment file and cache. Secret files with unchanged content are
     /// left untouched.
-    pub(super) fn write(&self, fetched: &Fetched) -> Result<Provided> {
-        let Fetched { instance, container, root_id, contents } = fetched;
+    pub(super) fn write(&self, fetched: &FetchedSecrets) -> Result<SecretMounts> {
+        let FetchedSecrets { instance, container, root_id, contents } = fetched;
         ensure_tmpfs(&self.root)?;
         ensure_tmpfs(&self.directories)?;
         let dir = self.dir(instance, container);
@@ -90,7 +90,7 @@ impl Store {
         for (source, content) in contents {
             replace_file(&cache_file(&dir, source), &content.encode_to_vec())?;
         }
-        Ok(Provided { mounts, env: (!variables.is_empty()).then(|| dir.join("env")) })
+        Ok(SecretMounts { mounts, env: (!variables.is_empty()).then(|| dir.join("env")) })
     }
 
     pub(super) fn remove(&self, id: &InstanceId) -> io::Result<()> {
@@ -117,12 +117,12 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
 
 /// The cache path for a source. Its pin covers the secret's name, keys and values, so it identifies the
 /// content.
-fn cache_file(dir: &Path, source: &Source) -> PathBuf {
+fn cache_file(dir: &Path, source: &SecretRef) -> PathBuf {
     dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
 }
 
 /// Encodes a container's secret environment variables for [`container_runtime::Bundle::secret_env`].
-fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
+fn variables(container: &Container, contents: &SecretValues) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for variable in &container.env {
         for value in variable.source.iter().flat_map(|source| contents[source].entries.values()) {
@@ -139,7 +139,7 @@ fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
 
 /// Writes one entry of a container's `files` list to the tmpfs.
 struct Writer<'a> {
-    file: &'a File,
+    file: &'a SecretFile,
     content: &'a SecretContent,
     root_id: u32,
 }
@@ -149,16 +149,18 @@ impl Writer<'_> {
         let Some(key) = &self.file.source.key else { return self.write_directory(path) };
         let value = self.content.entries.get(key).ok_or(io::ErrorKind::NotFound)?;
         // A bind mount is tied to its inode, so a single file must be overwritten in place.
-        if has(path, value) { Ok(()) } else { self.overwrite(path, value) }
+        if has_content(path, value) { Ok(()) } else { self.overwrite(path, value) }
     }
 
     /// Writes one file per key. Each is replaced atomically, so a reader sees either the old or the new
     /// content.
     fn write_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        self.own(dir, 0o755)?;
+        self.set_owner_and_mode(dir, 0o755)?;
         let new = dir.with_extension("new");
-        for (key, value) in self.content.entries.iter().filter(|(key, value)| !has(&dir.join(key), value)) {
+        for (key, value) in
+            self.content.entries.iter().filter(|(key, value)| !has_content(&dir.join(key), value))
+        {
             self.overwrite(&new, value)?;
             fs::rename(&new, dir.join(key))?;
         }
@@ -173,18 +175,18 @@ impl Writer<'_> {
 
     fn overwrite(&self, path: &Path, value: &[u8]) -> io::Result<()> {
         let mut open = fs::File::options().write(true).create(true).truncate(false).open(path)?;
-        self.own(path, self.file.mode)?;
+        self.set_owner_and_mode(path, self.file.mode)?;
         open.write_all(value)?;
         open.set_len(value.len() as u64)?;
         open.set_modified(UNIX_EPOCH + Duration::from_millis(self.content.changed_ms))
     }
 
-    fn own(&self, path: &Path, mode: u32) -> io::Result<()> {
+    fn set_owner_and_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
         chown(path, Some(self.root_id + self.file.uid), Some(self.root_id + self.file.gid))?;
         fs::set_permissions(path, Permissions::from_mode(mode))
     }
 }
 
-fn has(path: &Path, value: &[u8]) -> bool {
+fn has_content(path: &Path, value: &[u8]) -> bool {
     fs::read(path).is_ok_and(|present| present == value)
 }

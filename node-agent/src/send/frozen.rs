@@ -4,45 +4,50 @@
 //! The state held for frozen containers is lost if the agent exits. That is safe: packets are retransmitted,
 //! and a container stays frozen even without the CRIU process that dumped it.
 
-use super::Source;
-use super::freeze::{Ended, FreezeCost, Frozen};
+use super::MigrationSource;
+use super::freeze::{DumpThreadResult, FreezeCost, FrozenContainer};
 use crate::failpoint;
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::{Fate, Outcome};
-use container_network::Incoming;
+use container_checkpoint::{DumpOutcome, PostDumpAction};
+use container_network::IncomingBuffer;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{Engine, Side};
+use dray_model::migration::{Side, TrackingEngine};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 /// Sends the final decision to the CRIU process that holds a container, and waits for CRIU to finish.
-pub(crate) async fn end(dump: (oneshot::Sender<Fate>, JoinHandle<Ended>), fate: Fate) -> Result<()> {
+pub(crate) async fn finish_dump(
+    dump: (oneshot::Sender<PostDumpAction>, JoinHandle<DumpThreadResult>),
+    fate: PostDumpAction,
+) -> Result<()> {
     let (decide, thread) = dump;
     // The send fails only if the dump has already failed.
     let _ = decide.send(fate);
     let ended = thread.await.context("dump thread panicked")?;
-    let killed = matches!(ended.result, Ok(Outcome::Killed { .. }));
-    ensure!(fate == Fate::Kill || !killed, "CRIU killed the container instead of releasing it");
+    let killed = matches!(ended.result, Ok(DumpOutcome::Killed { .. }));
+    ensure!(fate == PostDumpAction::Kill || !killed, "CRIU killed the container instead of releasing it");
     Ok(())
 }
 
 /// Kills a frozen container whose task now runs on the target, and forwards its buffered packets. Does
 /// nothing if the instance is not frozen for a migration.
-pub(crate) async fn kill(source: &Source, id: &InstanceId) -> Result<()> {
-    let Some(Frozen { packets, dump, cost, volumes }) = source.frozen.take(id) else { return Ok(()) };
+pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
+    let Some(FrozenContainer { packets, dump, cost, volumes }) = source.frozen.take(id) else {
+        return Ok(());
+    };
     if let Some(cost) = cost {
-        learn(source, id, cost);
+        record_freeze_cost(source, id, cost);
     }
     failpoint::reach(&source.machine.config.name, "source-committed").await?;
     if let Some(packets) = packets {
         // Forward the packets first, because clients are waiting.
-        pass_on(source, id, packets);
+        forward_packets(source, id, packets);
     }
     thaw_volumes(volumes).await;
     match dump {
-        Some(dump) => end(dump, Fate::Kill).await,
+        Some(dump) => finish_dump(dump, PostDumpAction::Kill).await,
         None => Ok(()),
     }
 }
@@ -50,19 +55,19 @@ pub(crate) async fn kill(source: &Source, id: &InstanceId) -> Result<()> {
 /// Keeps a container frozen after its task has been committed to the target, and forwards its buffered
 /// packets. After a post-copy the container may stay for a long time, as it has the only copy of some memory,
 /// so it is also disconnected from the network.
-pub(crate) async fn lend(source: &Source, id: &InstanceId) {
-    let take = |frozen: &mut Frozen| {
+pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
+    let take = |frozen: &mut FrozenContainer| {
         (frozen.packets.take(), frozen.cost.take(), std::mem::take(&mut frozen.volumes))
     };
     let (packets, cost, volumes) = source.frozen.edit(id, take).unwrap_or_default();
     if let Some(packets) = packets {
-        pass_on(source, id, packets);
+        forward_packets(source, id, packets);
     }
     thaw_volumes(volumes).await;
     if let Some(cost) = cost {
-        learn(source, id, cost);
+        record_freeze_cost(source, id, cost);
     }
-    if outgoing(source, id).is_none_or(|migration| !migration.terms.is_postcopy()) {
+    if outgoing(source, id).is_none_or(|migration| !migration.params.is_postcopy()) {
         return;
     }
     let cut_off = async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
@@ -72,7 +77,7 @@ pub(crate) async fn lend(source: &Source, id: &InstanceId) {
 }
 
 /// Thaws frozen volumes on a worker thread, because thawing waits for the disk.
-pub(super) async fn thaw_volumes(volumes: Vec<container_volume::Frozen>) {
+pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuard>) {
     if !volumes.is_empty() {
         // A panic is ignored: a restarted agent thaws the volumes.
         let _ = tokio::task::spawn_blocking(move || drop(volumes)).await;
@@ -81,15 +86,15 @@ pub(super) async fn thaw_volumes(volumes: Vec<container_volume::Frozen>) {
 
 /// Records the cost of a freeze for future estimates. Freezes in which CRIU dumped all memory are not
 /// representative and are skipped.
-fn learn(source: &Source, id: &InstanceId, cost: FreezeCost) {
-    if outgoing(source, id).is_some_and(|migration| migration.terms.engine != Engine::None) {
+fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
+    if outgoing(source, id).is_some_and(|migration| migration.params.engine != TrackingEngine::None) {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
-        source.learnt.froze(&id.task, took);
+        source.history.record_freeze(&id.task, took);
     }
 }
 
 /// Finds the migration that moves an instance's task off this node.
-fn outgoing(source: &Source, id: &InstanceId) -> Option<MigrationAssignment> {
+fn outgoing(source: &MigrationSource, id: &InstanceId) -> Option<MigrationAssignment> {
     let assignment = source.node.assignment();
     assignment.migrations.values().find(|m| m.side == Side::Source && m.task.task == id.task).cloned()
 }
@@ -100,7 +105,7 @@ const RELAY_TIME: Duration = Duration::from_secs(2);
 
 /// Forwards a task's buffered packets to the node that now owns the task. If no other node owns it, releases
 /// them to the overlay network.
-fn pass_on(source: &Source, id: &InstanceId, packets: Incoming) {
+fn forward_packets(source: &MigrationSource, id: &InstanceId, packets: IncomingBuffer) {
     let owner = source.node.assignment().routes.get(&packets.address()).copied();
     let (source, id) = (source.clone(), id.clone());
     tokio::spawn(async move {

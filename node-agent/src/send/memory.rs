@@ -1,10 +1,10 @@
 //! Sends a task's memory. The tracker finds the pages dirtied since the last scan, the page accounting
 //! selects those that the target needs, and the selected pages are read and queued in the outbox.
 
-use super::books::{Books, Seen, Word};
-use crate::transfer::{CHUNK_BYTES, Item, Outbox, Pages, container_and_pid, process_number};
+use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
+use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::dirty::{PageBatch, ReadError, Scan, Tracker, read_pages};
+use container_checkpoint::dirty::{DirtyPageTracker, MemoryScan, PageBatch, PageReadError, read_pages};
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,41 +16,47 @@ const PART_BYTES_MIN: u64 = 256 << 10;
 const RUNS_MAX: usize = 64 << 10;
 
 /// One memory scan per container, ordered by container index.
-pub(super) type Scans = Vec<Scan>;
+pub(super) type Scans = Vec<MemoryScan>;
 
 /// Tracks and sends the memory of one task.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct MemorySender {
     /// Dirty page trackers, by container index.
-    trackers: BTreeMap<u32, Tracker>,
-    books: Books,
+    trackers: BTreeMap<u32, DirtyPageTracker>,
+    accounting: PageAccounting,
     outbox: Outbox,
     compared_in: Duration,
     /// Fault injection: skip one dirty page in the final round.
     pub(super) loses_page: bool,
 }
 
-impl Memory {
-    pub(super) fn new(trackers: BTreeMap<u32, Tracker>, outbox: Outbox) -> Memory {
-        Memory { trackers, books: Books::default(), outbox, compared_in: Duration::ZERO, loses_page: false }
+impl MemorySender {
+    pub(super) fn new(trackers: BTreeMap<u32, DirtyPageTracker>, outbox: Outbox) -> MemorySender {
+        MemorySender {
+            trackers,
+            accounting: PageAccounting::default(),
+            outbox,
+            compared_in: Duration::ZERO,
+            loses_page: false,
+        }
     }
 
     /// Scans for dirty pages. Returns the number of bytes pending.
     pub(super) fn scan(&mut self) -> Result<u64> {
-        let scans: Result<Scans, _> = self.trackers.values_mut().map(Tracker::scan).collect();
+        let scans: Result<Scans, _> = self.trackers.values_mut().map(DirtyPageTracker::scan).collect();
         let scans = scans.context("failed to scan for dirty pages")?;
-        self.enter(&scans)
+        self.record_scans(&scans)
     }
 
     /// Records scans in the page accounting. Returns the number of bytes pending.
-    fn enter(&mut self, scans: &[Scan]) -> Result<u64> {
-        self.compared_in = scans.iter().map(|scan| scan.compared_in).sum();
+    fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
+        self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
         let seen: Vec<_> = self
             .trackers
             .keys()
             .zip(scans)
             .flat_map(|(container, scan)| scan.processes.iter().map(move |process| (*container, process)))
-            .map(|(container, process)| Seen {
+            .map(|(container, process)| ScannedProcess {
                 process: process_number(container, process.process),
                 pid: process.pid,
                 fresh: process.fresh,
@@ -59,19 +65,19 @@ impl Memory {
                 carried: &process.mappings,
             })
             .collect();
-        for word in self.books.scanned(&seen) {
-            self.tell(word)?;
+        for invalidation in self.accounting.record_scan(&seen) {
+            self.send_invalidation(invalidation)?;
         }
-        Ok(self.books.pending_bytes())
+        Ok(self.accounting.pending_bytes())
     }
 
-    /// Sends pending pages while the task runs, calling `goes_on` before every `part_bytes` to check whether
+    /// Sends pending pages while the task runs, calling `goes_on` before every `chunk_bytes` to check whether
     /// to continue. Unreadable pages are skipped: they are either gone or found again by the next scan.
-    pub(super) fn send_while(&mut self, part_bytes: u64, goes_on: &dyn Fn() -> bool) -> Result<()> {
+    pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
         let part_bytes = part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) / PAGE_BYTES * PAGE_BYTES;
-        for (process, pid, pending) in self.books.pending() {
-            for part in parts(&pending, part_bytes) {
-                if !goes_on() {
+        for (process, pid, pending) in self.accounting.pending() {
+            for part in split_by_size(&pending, part_bytes) {
+                if !should_continue() {
                     return Ok(());
                 }
                 self.send_part(process, pid, &part, false)?;
@@ -82,14 +88,14 @@ impl Memory {
 
     /// Sends all pending pages while the task is frozen. Fails if a page can't be read.
     fn send_frozen(&mut self) -> Result<()> {
-        for (process, pid, mut pending) in self.books.pending() {
+        for (process, pid, mut pending) in self.accounting.pending() {
             if std::mem::take(&mut self.loses_page)
                 && let Some(longest) = pending.iter().max_by_key(|span| span.bytes())
             {
                 let middle = longest.start + longest.bytes() / 2 / PAGE_BYTES * PAGE_BYTES;
                 pending.remove(Span::new(middle, middle + PAGE_BYTES));
             }
-            for part in parts(&pending, PART_BYTES_MAX) {
+            for part in split_by_size(&pending, PART_BYTES_MAX) {
                 self.send_part(process, pid, &part, true)?;
             }
         }
@@ -97,111 +103,112 @@ impl Memory {
     }
 
     fn send_part(&mut self, process: u32, pid: i32, part: &Ranges, frozen: bool) -> Result<()> {
-        let mut packing = Packing { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
+        let mut packing =
+            PageBatcher { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
         let tracker = tracker_of(&mut self.trackers, process)?;
         let files = tracker.files(pid);
         let mut send = |batch: PageBatch<'_>| {
-            tracker.sent(pid, batch);
+            tracker.record_sent(pid, batch);
             packing.add(batch)
         };
         let read = match read_pages(pid, part, &files, &mut send) {
             Ok(read) => read,
             // The process has exited, and the next scan will no longer list it.
-            Err(ReadError::Process { .. }) if !frozen => return Ok(()),
-            Err(ReadError::Sink(error)) => return Err(error),
-            Err(error @ ReadError::Process { .. }) => {
+            Err(PageReadError::Process { .. }) if !frozen => return Ok(()),
+            Err(PageReadError::Sink(error)) => return Err(error),
+            Err(error @ PageReadError::Process { .. }) => {
                 return Err(anyhow!("failed to read process memory: {error}"));
             }
         };
         packing.send()?;
-        tracker.sent_nothing(pid, &read.zero);
+        tracker.record_zero(pid, &read.zero);
         let lost = read.unread.bytes();
         ensure!(!frozen || lost == 0, "failed to read {lost} bytes of memory of process {process}");
         let tried = read.delivered.union(&read.zero);
-        if let Some(word) = self.books.sent(process, &tried, &read.delivered) {
-            self.tell(word)?;
+        if let Some(invalidation) = self.accounting.record_sent(process, &tried, &read.delivered) {
+            self.send_invalidation(invalidation)?;
         }
         Ok(())
     }
 
     /// Estimates the freeze time due to shared memory, which doesn't depend on how much is dirty: the source
     /// compares all of it, and the target populates all of it.
-    pub(super) fn sharing(&self) -> Duration {
+    pub(super) fn shared_memory_cost(&self) -> Duration {
         self.compared_in * 2
     }
 
     /// Returns the task's resident bytes in the mappings that the agent transfers.
     pub(super) fn bytes(&self) -> u64 {
-        self.books.present_bytes()
+        self.accounting.present_bytes()
     }
 
     /// Runs the final dirty page scan on the frozen task. If the freeze is retried, the next scan reports the
     /// same pages plus any new ones.
-    pub(super) fn last_look(&mut self) -> Result<Scans> {
+    pub(super) fn final_scan(&mut self) -> Result<Scans> {
         self.trackers
             .values_mut()
-            .map(Tracker::look)
+            .map(DirtyPageTracker::scan_dirty_bits)
             .collect::<Result<_, _>>()
             .context("failed to scan for dirty pages")
     }
 
     /// Sends the remaining memory while CRIU dumps the task. If `most_bytes` is set and more than that
     /// remains, defers the memory to post-copy.
-    pub(super) fn finish(&mut self, mut last: Scans, most_bytes: Option<u64>) -> Result<()> {
+    pub(super) fn finish(&mut self, mut last: Scans, postcopy_threshold_bytes: Option<u64>) -> Result<()> {
         for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
             tracker.compare(scan).context("failed to scan for dirty pages")?;
         }
-        let left = self.enter(&last)?;
-        match most_bytes {
-            Some(most) if left > most => self.leave()?,
+        let left = self.record_scans(&last)?;
+        match postcopy_threshold_bytes {
+            Some(most) if left > most => self.defer_to_postcopy()?,
             Some(_) | None => self.send_frozen()?,
         }
-        for (process, ranges) in self.books.carried() {
-            self.outbox.put(Item::Carried { process, ranges: ranges.clone() })?;
+        for (process, ranges) in self.accounting.carried() {
+            self.outbox.put(OutboxItem::Carried { process, ranges: ranges.clone() })?;
         }
         Ok(())
     }
 
     /// Sends the list of pages that the target must fetch by post-copy. File-backed pages are sent now,
     /// because the task can't run without them.
-    fn leave(&mut self) -> Result<()> {
-        for (process, pid, pending) in self.books.pending() {
+    fn defer_to_postcopy(&mut self) -> Result<()> {
+        for (process, pid, pending) in self.accounting.pending() {
             let files = tracker_of(&mut self.trackers, process)?.files(pid);
             self.send_part(process, pid, &pending.intersect(&files), true)?;
         }
-        for (process, pages) in self.books.leave() {
-            for ranges in parts(&pages, PART_BYTES_MAX) {
-                self.outbox.put(Item::Missing { process, ranges })?;
+        for (process, pages) in self.accounting.defer_pending() {
+            for ranges in split_by_size(&pages, PART_BYTES_MAX) {
+                self.outbox.put(OutboxItem::Missing { process, ranges })?;
             }
         }
         Ok(())
     }
 
-    fn tell(&self, word: Word) -> Result<()> {
-        match word {
-            Word::Forget(process) => self.outbox.put(Item::Forget { process }),
-            Word::Drop(process, ranges) => pieces(&ranges, RUNS_MAX)
+    fn send_invalidation(&self, invalidation: Invalidation) -> Result<()> {
+        match invalidation {
+            Invalidation::Forget(process) => self.outbox.put(OutboxItem::Forget { process }),
+            Invalidation::Drop(process, ranges) => split_by_runs(&ranges, RUNS_MAX)
                 .into_iter()
-                .try_for_each(|ranges| self.outbox.put(Item::Drop { process, ranges })),
+                .try_for_each(|ranges| self.outbox.put(OutboxItem::Drop { process, ranges })),
         }
     }
 }
 
-fn tracker_of(trackers: &mut BTreeMap<u32, Tracker>, process: u32) -> Result<&mut Tracker> {
+fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> Result<&mut DirtyPageTracker> {
     trackers
         .get_mut(&container_and_pid(process).0)
         .with_context(|| format!("process {process} belongs to no container"))
 }
 
 /// Batches the pages of one process into messages.
-struct Packing<'a> {
+struct PageBatcher<'a> {
     outbox: &'a Outbox,
     process: u32,
     ranges: Ranges,
     data: Vec<u8>,
 }
 
-impl Packing<'_> {
+impl PageBatcher<'_> {
     /// Appends pages, sending each message as it fills up.
     fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
         let (mut address, mut bytes) = (batch.address, batch.bytes);
@@ -225,22 +232,22 @@ impl Packing<'_> {
         }
         let ranges = std::mem::take(&mut self.ranges);
         let data = std::mem::replace(&mut self.data, Vec::with_capacity(CHUNK_BYTES)).into();
-        self.outbox.put(Item::Pages(Pages { process: self.process, ranges, data }))
+        self.outbox.put(OutboxItem::Pages(Pages { process: self.process, ranges, data }))
     }
 }
 
 /// Splits ranges into parts of at most `bytes` bytes each.
-fn parts(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
-    let (mut parts, mut part, mut room) = (Vec::new(), Ranges::new(), bytes);
+fn split_by_size(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
+    let (mut parts, mut part, mut free) = (Vec::new(), Ranges::new(), bytes);
     for mut span in ranges.iter() {
         while !span.is_empty() {
-            let end = span.end.min(span.start + room);
+            let end = span.end.min(span.start + free);
             part.insert(Span { end, ..span });
-            room -= end - span.start;
+            free -= end - span.start;
             span.start = end;
-            if room == 0 {
+            if free == 0 {
                 parts.push(std::mem::take(&mut part));
-                room = bytes;
+                free = bytes;
             }
         }
     }
@@ -249,7 +256,7 @@ fn parts(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
 }
 
 /// Splits ranges into parts of at most `runs` runs each.
-fn pieces(ranges: &Ranges, runs: usize) -> Vec<Ranges> {
+fn split_by_runs(ranges: &Ranges, runs: usize) -> Vec<Ranges> {
     let spans: Vec<Span> = ranges.iter().collect();
     spans.chunks(runs).map(|piece| piece.iter().copied().collect()).collect()
 }
@@ -261,10 +268,10 @@ mod tests {
 
     /// Every other page of the heap has been released.
     #[test]
-    fn a_torn_heap_fits_into_messages() {
+    fn fragmented_heap_fits_message_limit() {
         let page = |at: u64| Span { start: at * PAGE_BYTES, end: (at + 1) * PAGE_BYTES };
         let torn: Ranges = (0..600_000).step_by(2).map(page).collect();
-        let pieces = pieces(&torn, RUNS_MAX);
+        let pieces = split_by_runs(&torn, RUNS_MAX);
         assert_eq!(pieces.iter().map(Ranges::pages).sum::<u64>(), 300_000);
         assert_eq!(pieces.iter().fold(Ranges::new(), |whole, piece| whole.union(piece)), torn);
         // Two lengths and tags, a 6-byte address and a 5-byte count.
@@ -273,9 +280,9 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_the_whole() {
+    fn split_by_size_preserves_ranges() {
         let ranges: Ranges = [Span::new(0, 5 * 4096), Span::new(8 * 4096, 9 * 4096)].into_iter().collect();
-        let parts = parts(&ranges, 2 * 4096);
+        let parts = split_by_size(&ranges, 2 * 4096);
         assert_eq!(parts.iter().map(Ranges::pages).collect::<Vec<_>>(), [2, 2, 2]);
         assert_eq!(parts.iter().fold(Ranges::new(), |whole, part| whole.union(part)), ranges);
     }

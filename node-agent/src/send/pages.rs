@@ -3,12 +3,12 @@
 //! The processes stay frozen until the Raft log records that the target has all memory. Requests are
 //! stateless, so after either agent restarts, the target only has to repeat its request.
 
-use super::Source;
+use super::MigrationSource;
 use crate::failpoint;
-use crate::instance::{Member, active, runtime_id};
+use crate::instance::{InstanceContainer, active_containers, runtime_id};
 use crate::machine::Machine;
 use crate::transfer::{Pacer, Pages, encode, process_number, ranges};
-use agent_core::compression::Choice;
+use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, anyhow};
 use container_checkpoint::dirty::{PageBatch, processes, read_pages};
 use container_checkpoint::freezer::FreezerError;
@@ -27,11 +27,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Maximum size of one page request, in bytes.
-const WANTED_BYTES_MAX: u64 = 1 << 20;
+const REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// Serves the pages of a frozen task to the post-copy target.
-struct Lender {
-    source: Source,
+struct PageServer {
+    source: MigrationSource,
     migration: MigrationId,
     /// Maps each process number (container index and PID within the container) to its host PID.
     processes: Arc<BTreeMap<u32, i32>>,
@@ -39,36 +39,36 @@ struct Lender {
     pacer: Option<Pacer>,
     /// Compression policy, based on the bandwidth measured during pre-copy. Single pages are too small to
     /// measure it.
-    choice: Choice,
+    compression: AdaptiveCompression,
 }
 
 /// Why a page request could not be served.
 #[derive(Debug)]
-enum NotLent {
+enum ServeError {
     /// The pages no longer exist anywhere. The target responds by killing the task.
     Lost(String),
     /// A transient failure; the target may retry.
-    NotNow(anyhow::Error),
+    Transient(anyhow::Error),
 }
 
-impl<E: Into<anyhow::Error>> From<E> for NotLent {
-    fn from(error: E) -> NotLent {
-        NotLent::NotNow(error.into())
+impl<E: Into<anyhow::Error>> From<E> for ServeError {
+    fn from(error: E) -> ServeError {
+        ServeError::Transient(error.into())
     }
 }
 
-impl NotLent {
+impl ServeError {
     fn status(self) -> Status {
         match self {
-            NotLent::Lost(reason) => Status::data_loss(reason),
-            NotLent::NotNow(error) => Status::unavailable(format!("{error:#}")),
+            ServeError::Lost(reason) => Status::data_loss(reason),
+            ServeError::Transient(error) => Status::unavailable(format!("{error:#}")),
         }
     }
 }
 
 /// Handles a post-copy page request stream from a migration's target.
-pub(crate) async fn lend(
-    source: Source,
+pub(crate) async fn serve_pages(
+    source: MigrationSource,
     target: NodeName,
     mut requests: Streaming<PagesRequest>,
 ) -> Result<ReceiverStream<Result<PagesResponse, Status>>, Status> {
@@ -78,42 +78,50 @@ pub(crate) async fn lend(
     };
     let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration = start.migration.parse().map_err(malformed)?;
-    let assigned = assigned(&source, migration).map_err(NotLent::status)?;
+    let assigned = assigned(&source, migration).map_err(ServeError::status)?;
     if assigned.peer != target {
         return Err(Status::permission_denied(format!("{target} is not the target of {migration}")));
     }
     let reached = failpoint::reach(&source.machine.config.name, "source-lending").await;
-    reached.map_err(|error| NotLent::NotNow(error).status())?;
-    let limit = assigned.terms.bandwidth_bytes_per_s;
+    reached.map_err(|error| ServeError::Transient(error).status())?;
+    let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
-    let choice = Choice::of_link(source.learnt.of(&assigned.task.task, &assigned.peer).bandwidth);
-    let processes = source.machine.blocking(move |machine| Ok(frozen(machine, &assigned))).await;
-    let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(NotLent::status)?;
-    let lender = Lender { source, migration, processes: Arc::new(processes), pacer, choice };
+    let compression = AdaptiveCompression::with_link_rate(
+        source.history.costs(&assigned.task.task, &assigned.peer).bandwidth,
+    );
+    let processes = source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
+    let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(ServeError::status)?;
+    let lender = PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
     let (answer, answers) = mpsc::channel(2);
-    tokio::spawn(lender.attend(requests, answer));
+    tokio::spawn(lender.serve(requests, answer));
     Ok(ReceiverStream::new(answers))
 }
 
 /// Finds the post-copy migration in this node's assignment. If it is not listed, the memory counts as lost,
 /// but only once a leader has sent the assignment, because the persisted one may be stale.
-fn assigned(source: &Source, migration: MigrationId) -> Result<MigrationAssignment, NotLent> {
+fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<MigrationAssignment, ServeError> {
     let assignment = source.node.assignment();
     let assigned = assignment.migrations.get(&migration);
-    let lent = assigned.filter(|assigned| assigned.side == Side::Source && assigned.terms.is_postcopy());
+    let lent = assigned.filter(|assigned| assigned.side == Side::Source && assigned.params.is_postcopy());
     match lent {
         Some(lent) => Ok(lent.clone()),
         None if assignment.generation == 0 => Err(anyhow!("no assignment received from a leader yet").into()),
-        None => Err(NotLent::Lost(format!("{} no longer holds the memory of migration {migration}", source.machine.config.name))),
+        None => Err(ServeError::Lost(format!(
+            "{} no longer holds the memory of migration {migration}",
+            source.machine.config.name
+        ))),
     }
 }
 
 /// Returns the host PIDs of the task's processes. Fails if the processes are not frozen.
-fn frozen(machine: &Machine, assigned: &MigrationAssignment) -> Result<BTreeMap<u32, i32>, NotLent> {
+fn frozen_processes(
+    machine: &Machine,
+    assigned: &MigrationAssignment,
+) -> Result<BTreeMap<u32, i32>, ServeError> {
     let task = &assigned.task;
     let id = InstanceId { task: task.task.clone(), epoch: Epoch(task.epoch.0.saturating_sub(1)) };
     let mut all = BTreeMap::new();
-    for member in active(machine, &id)? {
+    for member in active_containers(machine, &id)? {
         all.extend(
             frozen_in(machine, &member)?
                 .into_iter()
@@ -123,8 +131,8 @@ fn frozen(machine: &Machine, assigned: &MigrationAssignment) -> Result<BTreeMap<
     Ok(all)
 }
 
-fn frozen_in(machine: &Machine, id: &Member) -> Result<BTreeMap<u32, i32>, NotLent> {
-    let gone = || NotLent::Lost(format!("{id} no longer exists on {}", machine.config.name));
+fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, i32>, ServeError> {
+    let gone = || ServeError::Lost(format!("{id} no longer exists on {}", machine.config.name));
     let cgroup = machine.cgroups.instance(&runtime_id(id));
     let freezer = match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
         Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
@@ -140,8 +148,8 @@ fn frozen_in(machine: &Machine, id: &Member) -> Result<BTreeMap<u32, i32>, NotLe
     Ok(processes)
 }
 
-impl Lender {
-    async fn attend(
+impl PageServer {
+    async fn serve(
         mut self,
         mut requests: Streaming<PagesRequest>,
         answer: mpsc::Sender<Result<PagesResponse, Status>>,
@@ -149,7 +157,7 @@ impl Lender {
         // A target that disconnects either has all pages or will reconnect.
         while let Ok(Some(PagesRequest { message: Some(Message::Wanted(wanted)) })) = requests.message().await
         {
-            let answered = self.answer(wanted).await;
+            let answered = self.handle_request(wanted).await;
             let failed = answered.is_err();
             if answer.send(answered).await.is_err() || failed {
                 return;
@@ -157,17 +165,17 @@ impl Lender {
         }
     }
 
-    async fn answer(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
+    async fn handle_request(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
         let pages = ranges(&wanted.runs).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if pages.bytes() > WANTED_BYTES_MAX {
+        if pages.bytes() > REQUEST_BYTES_MAX {
             return Err(Status::invalid_argument("page request exceeds the size limit"));
         }
         // Once the migration leaves the assignment, the processes may be killed at any time.
-        assigned(&self.source, self.migration).map_err(NotLent::status)?;
+        assigned(&self.source, self.migration).map_err(ServeError::status)?;
         let (processes, process) = (self.processes.clone(), wanted.process);
         let read = self.source.machine.blocking(move |_| Ok(read(&processes, process, &pages))).await;
-        let read = read.unwrap_or_else(|error| Err(error.into())).map_err(NotLent::status)?;
-        let messages: Vec<_> = read.into_iter().map(|pages| encode(pages, &mut self.choice)).collect();
+        let read = read.unwrap_or_else(|error| Err(error.into())).map_err(ServeError::status)?;
+        let messages: Vec<_> = read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
         if let Some(pacer) = &self.pacer {
             let bytes = messages.iter().map(|message| message.data.len() as u64).sum();
             tokio::time::sleep(pacer.take(bytes)).await;
@@ -177,9 +185,9 @@ impl Lender {
 }
 
 /// Reads the requested pages of a process, omitting zero pages.
-fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, NotLent> {
+fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, ServeError> {
     let pid = processes.get(&process);
-    let pid = pid.ok_or_else(|| NotLent::Lost(format!("process {process} not found")))?;
+    let pid = pid.ok_or_else(|| ServeError::Lost(format!("process {process} not found")))?;
     let mut found = Vec::new();
     // File-backed pages are never requested: they were sent before the task resumed.
     let files = Ranges::new();
@@ -190,29 +198,31 @@ fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result
         Ok(())
     });
     let read = match read {
-        Err(error) if error.has_ended() => return Err(NotLent::Lost(format!("{:#}", anyhow!(error)))),
+        Err(error) if error.process_exited() => {
+            return Err(ServeError::Lost(format!("{:#}", anyhow!(error))));
+        }
         read => read?,
     };
     match read.unread.bytes() {
         0 => Ok(found),
-        lost => Err(NotLent::Lost(format!("failed to read {lost} bytes of memory of process {process}"))),
+        lost => Err(ServeError::Lost(format!("failed to read {lost} bytes of memory of process {process}"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use container_checkpoint::dirty::ReadError;
+    use container_checkpoint::dirty::PageReadError;
     use std::io;
     use tonic::Code;
 
     #[track_caller]
-    fn check(read: Result<Vec<Pages>, NotLent>, code: Code) {
+    fn check(read: Result<Vec<Pages>, ServeError>, code: Code) {
         assert_eq!(read.unwrap_err().status().code(), code);
     }
 
     #[test]
-    fn only_memory_that_is_gone_is_lost() {
+    fn only_missing_memory_is_data_loss() {
         let page = Box::new([1_u8; 8192]);
         let start = (page.as_ptr() as u64).next_multiple_of(4096);
         let wanted = Ranges::from_iter([Span { start, end: start + 4096 }]);
@@ -225,6 +235,6 @@ mod tests {
         check(read(&processes, 3, &wanted), Code::DataLoss);
         check(read(&processes, 1, &Ranges::from_iter([Span { start: 0, end: 4096 }])), Code::DataLoss);
         let cause = io::Error::from_raw_os_error(libc::EMFILE);
-        check(Err(ReadError::<Infallible>::Process { pid: me, cause }.into()), Code::Unavailable);
+        check(Err(PageReadError::<Infallible>::Process { pid: me, cause }.into()), Code::Unavailable);
     }
 }

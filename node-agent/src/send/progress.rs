@@ -1,28 +1,32 @@
 //! Reports the progress of an outgoing migration.
 
-use crate::transfer::{Outbox, Transfers, Watched};
-use agent_core::converge::Decision;
+use crate::transfer::{LiveProgress, Outbox, Transfers};
+use agent_core::converge::PrecopyDecision;
 use dray_model::ids::MigrationId;
-use dray_model::migration::Progress;
+use dray_model::migration::TransferStatus;
 use std::time::Duration;
 
 /// Publishes the progress of one migration, and removes the entry when dropped.
-pub(super) struct Reporter {
+pub(super) struct ProgressReporter {
     transfers: Transfers,
     /// `None` when taking a checkpoint, which has no progress reporting.
     migration: Option<MigrationId>,
     outbox: Outbox,
 }
 
-impl Reporter {
-    pub(super) fn new(transfers: &Transfers, migration: Option<MigrationId>, outbox: &Outbox) -> Reporter {
-        Reporter { transfers: transfers.clone(), migration, outbox: outbox.clone() }
+impl ProgressReporter {
+    pub(super) fn new(
+        transfers: &Transfers,
+        migration: Option<MigrationId>,
+        outbox: &Outbox,
+    ) -> ProgressReporter {
+        ProgressReporter { transfers: transfers.clone(), migration, outbox: outbox.clone() }
     }
 
     /// Publishes the progress and the estimates behind a pre-copy decision.
-    pub(super) fn decided(&self, decision: &Decision, round: u32, remaining_bytes: u64) {
+    pub(super) fn report_decision(&self, decision: &PrecopyDecision, round: u32, remaining_bytes: u64) {
         let estimate = decision.estimate;
-        let decided = Progress {
+        let decided = TransferStatus {
             round,
             sent: self.outbox.sent(),
             remaining_bytes,
@@ -34,7 +38,7 @@ impl Reporter {
             throttle_percent: (1000 - estimate.throttle_permille.min(1000)) / 10,
         };
         if let Some(migration) = self.migration {
-            self.transfers.show(migration, Watched::sending(decided, &self.outbox));
+            self.transfers.publish(migration, LiveProgress::sending(decided, &self.outbox));
         }
     }
 }
@@ -43,10 +47,10 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-impl Drop for Reporter {
+impl Drop for ProgressReporter {
     fn drop(&mut self) {
         if let Some(migration) = self.migration {
-            self.transfers.forget(migration);
+            self.transfers.remove(migration);
         }
     }
 }

@@ -1,67 +1,67 @@
 //! Resumes a frozen container on the source node.
 
 use super::frozen;
-use super::{Source, lift_throttle};
+use super::{MigrationSource, lift_throttle};
 use crate::failpoint;
-use crate::instance::{Member, active, forget_dump, live, runtime_id};
+use crate::instance::{InstanceContainer, active_containers, live, remove_dump, runtime_id};
 use crate::machine::Machine;
-use agent_core::Event;
+use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
 use container_checkpoint::traced::wait_untraced;
-use container_checkpoint::{Fate, Freezer, sockets};
-use container_network::Incoming;
+use container_checkpoint::{Freezer, PostDumpAction, sockets};
+use container_network::IncomingBuffer;
 use container_runtime::Adopted;
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 /// Timeout for a CRIU process started by a previous agent to detach from a container.
-const CRIU_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const CRIU_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the kernel to freeze all processes of a container.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed thaw.
-const THAW_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const THAW_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Thaws a frozen container and returns the outcome as an event.
-pub(crate) async fn thaw(source: &Source, id: &InstanceId) -> Event {
+pub(crate) async fn thaw(source: &MigrationSource, id: &InstanceId) -> InstanceEvent {
     match try_thaw(source, id).await {
-        Ok(()) => Event::Thawed,
+        Ok(()) => InstanceEvent::Thawed,
         // Nothing is lost: the container stays frozen.
         Err(error) => {
             tracing::error!(instance = %id, "failed to thaw container: {error:#}");
-            tokio::time::sleep(THAW_RETRY_PAUSE).await;
-            Event::ThawFailed { message: format!("{error:#}") }
+            tokio::time::sleep(THAW_RETRY_DELAY).await;
+            InstanceEvent::ThawFailed { message: format!("{error:#}") }
         }
     }
 }
 
 /// Thaws a container after an aborted migration or a completed checkpoint. On failure, the container stays
 /// frozen.
-pub(crate) async fn try_thaw(source: &Source, id: &InstanceId) -> Result<()> {
+pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Result<()> {
     let task = source.node.task(id)?;
     let frozen = source.frozen.take(id);
     let (packets, dump, volumes) = frozen.map(|f| (f.packets, f.dump, f.volumes)).unwrap_or_default();
     frozen::thaw_volumes(volumes).await;
     if let Some(dump) = dump {
-        frozen::end(dump, Fate::Keep).await?;
+        frozen::finish_dump(dump, PostDumpAction::Keep).await?;
     }
-    let_go(source, id, task.ip, packets).await
+    thaw_detached(source, id, task.ip, packets).await
 }
 
 /// Thaws a container that CRIU no longer holds and delivers its buffered packets. Only the node that owns the
 /// task may call this. On failure, the container stays frozen.
-pub(crate) async fn let_go(
-    source: &Source,
+pub(crate) async fn thaw_detached(
+    source: &MigrationSource,
     id: &InstanceId,
     ip: Ipv4Addr,
-    packets: Option<Incoming>,
+    packets: Option<IncomingBuffer>,
 ) -> Result<()> {
     let name = id.to_string();
     let network = source.machine.network()?;
     let instance = id.clone();
     failpoint::reach(&source.machine.config.name, "source-thawing").await?;
-    source.machine.blocking(move |machine| heal(machine, &instance)).await?;
-    network.lower_shield(&name, ip).await?;
+    source.machine.blocking(move |machine| repair(machine, &instance)).await?;
+    network.unblock_ingress(&name, ip).await?;
     let instance = id.clone();
     source.machine.blocking(move |machine| resume(machine, &instance)).await?;
     // The container is running now, so later failures are only logged.
@@ -70,14 +70,14 @@ pub(crate) async fn let_go(
     {
         tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
     }
-    forget_dump(&source.machine, id).await;
+    remove_dump(&source.machine, id).await;
     Ok(())
 }
 
 /// Thaws all containers of an instance. The main container goes last: while it is frozen, a restarted agent
 /// thaws all of them.
 pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
-    for member in active(machine, id)?.iter().skip(1) {
+    for member in active_containers(machine, id)?.iter().skip(1) {
         if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
             container.resume()?;
         }
@@ -88,16 +88,16 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
 
 /// Prepares a frozen container to resume: waits for tracers to detach, takes its sockets out of repair mode
 /// and restores its CPU quota.
-fn heal(machine: &Machine, id: &InstanceId) -> Result<()> {
-    active(machine, id)?.iter().try_for_each(|member| heal_one(machine, member))?;
+fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
+    active_containers(machine, id)?.iter().try_for_each(|member| repair_container(machine, member))?;
     lift_throttle(machine, id)
 }
 
-fn heal_one(machine: &Machine, id: &Member) -> Result<()> {
+fn repair_container(machine: &Machine, id: &InstanceContainer) -> Result<()> {
     let cgroup = machine.cgroups.instance(&runtime_id(id));
     let dir = cgroup.freezer_dir().context("the container's cgroup has no freezer")?;
     let freezer = Freezer::at(dir)?;
-    wait_untraced(&freezer, CRIU_LEAVE_TIMEOUT)?;
+    wait_untraced(&freezer, CRIU_DETACH_TIMEOUT)?;
     // When CRIU detaches, it may leave the container running for a moment.
     freezer.freeze(FREEZE_TIMEOUT)?;
     // A killed CRIU leaves the sockets in repair mode.

@@ -4,7 +4,7 @@
 //! quota is restored from that file at the end of pre-copy, after a failed migration, or by a restarted
 //! agent.
 
-use crate::instance::{ContainerName, Member, active, restore_io_limits, runtime_id};
+use crate::instance::{ContainerName, InstanceContainer, active_containers, restore_io_limits, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{Cgroup, CpuQuota};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Minimum interval over which a task's CPU usage is measured.
-const SAMPLE: Duration = Duration::from_millis(20);
+const MIN_CPU_SAMPLE_TIME: Duration = Duration::from_millis(20);
 
 /// Applies and lifts CPU throttling for one task.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub(super) struct Throttle(Vec<Quota>);
 
 impl Throttle {
     pub(super) fn new(machine: &Machine, id: &InstanceId) -> Result<Throttle> {
-        active(machine, id)?
+        active_containers(machine, id)?
             .iter()
             .map(|member| Quota::new(machine, member))
             .collect::<Result<_>>()
@@ -53,7 +53,7 @@ struct Quota {
 }
 
 impl Quota {
-    fn new(machine: &Machine, id: &Member) -> Result<Quota> {
+    fn new(machine: &Machine, id: &InstanceContainer) -> Result<Quota> {
         let cgroup = machine.cgroups.instance(&runtime_id(id));
         let since = (Instant::now(), cgroup.usage()?.cpu_us);
         Ok(Quota { file: file(machine, id), cgroup, since, used_millis: None })
@@ -67,13 +67,13 @@ impl Quota {
                 *self.used_millis.insert(self.measure()?)
             }
         };
-        self.cgroup.set_cpu_quota(CpuQuota::of_millis(used_millis * u64::from(permille) / 1000))?;
+        self.cgroup.set_cpu_quota(CpuQuota::from_millis(used_millis * u64::from(permille) / 1000))?;
         Ok(())
     }
 
     fn measure(&self) -> Result<u64> {
         let (since, before_us) = self.since;
-        std::thread::sleep(SAMPLE.saturating_sub(since.elapsed()));
+        std::thread::sleep(MIN_CPU_SAMPLE_TIME.saturating_sub(since.elapsed()));
         let used_us = self.cgroup.usage()?.cpu_us.saturating_sub(before_us);
         let elapsed_us = u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(used_us * 1000 / elapsed_us.max(1))
@@ -84,7 +84,7 @@ impl Quota {
 /// Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
-    active(machine, id)?
+    active_containers(machine, id)?
         .iter()
         .rev()
         .try_for_each(|id| lift(&file(machine, id), &machine.cgroups.instance(&runtime_id(id))))
@@ -105,7 +105,8 @@ fn persist(file: &Path, quota: CpuQuota) -> Result<()> {
     if file.exists() {
         return Ok(());
     }
-    replace_file(file, &serde_json::to_vec(&quota)?).with_context(|| format!("failed to write {}", file.display()))
+    replace_file(file, &serde_json::to_vec(&quota)?)
+        .with_context(|| format!("failed to write {}", file.display()))
 }
 
 fn lift(file: &Path, cgroup: &Cgroup) -> Result<()> {
@@ -113,7 +114,8 @@ fn lift(file: &Path, cgroup: &Cgroup) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.with_context(|| format!("failed to read {}", file.display()))?,
     };
-    let quota = serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", file.display()))?;
+    let quota =
+        serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", file.display()))?;
     cgroup.set_cpu_quota(quota).context("failed to restore the CPU quota")?;
     std::fs::remove_file(file).with_context(|| format!("failed to remove {}", file.display()))
 }

@@ -1,15 +1,15 @@
 //! Sends a migrating task's file trees, round by round.
 
-use super::subject::Subject;
-use super::volumes::Volumes;
+use super::task::DumpCandidate;
+use super::volumes::VolumeSender;
 use crate::instance::{log_trees, trees as on_disk};
 use crate::transfer::{Archive, Outbox};
-use agent_core::converge::Files;
+use agent_core::converge::FileMeasurement;
 use anyhow::{Context as _, Result};
 use container_checkpoint::Freezer;
-use container_checkpoint::files::{Reading, Source, State};
-use container_runtime::{Backing, Container};
-use container_volume::Frozen;
+use container_checkpoint::files::{FileReadStats, TreeSender, TreeState};
+use container_runtime::{Container, MountBacking};
+use container_volume::VolumeFreezeGuard;
 use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use std::convert::Infallible;
@@ -18,89 +18,96 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 /// How long volumes stay frozen while waiting for CRIU to finish the dump.
-const DUMP_PATIENCE: Duration = Duration::from_secs(1);
+const DUMP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
 #[derive(Debug)]
-pub(super) struct Trees {
+pub(super) struct FileSender {
     containers: Vec<Container>,
-    trees: Vec<(Archive, Source)>,
-    volumes: Volumes,
+    trees: Vec<(Archive, TreeSender)>,
+    volumes: VolumeSender,
     freezers: Vec<Freezer>,
     outbox: Outbox,
     /// Cumulative read statistics as of the last scan.
-    read: Reading,
+    read: FileReadStats,
 }
 
-impl Trees {
+impl FileSender {
     /// Opens all file trees of a task without sending anything.
     pub(super) fn open(
-        sender: &super::Source,
+        sender: &super::MigrationSource,
         id: &InstanceId,
-        subject: &Subject,
+        subject: &DumpCandidate,
         outbox: &Outbox,
-    ) -> Result<Trees> {
+    ) -> Result<FileSender> {
         let machine = &sender.machine;
         let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id)?);
         let mut trees: Vec<_> =
-            on_disk.map(|(archive, dir)| Ok((archive, Source::open(&dir)?))).collect::<Result<_>>()?;
+            on_disk.map(|(archive, dir)| Ok((archive, TreeSender::open(&dir)?))).collect::<Result<_>>()?;
         for subject in subject.all() {
-            for external in subject.state.externals.iter().filter(|e| e.backing == Backing::Tmpfs) {
+            for external in subject.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
                 let root = format!("/proc/{}/root", subject.spec.init);
-                let tmpfs = Source::open_tmpfs(Path::new(&root), &external.path)?;
-                trees.push((Archive::Tmpfs(external.path.clone()).of(subject.member.companion()), tmpfs));
+                let tmpfs = TreeSender::open_tmpfs(Path::new(&root), &external.path)?;
+                trees.push((
+                    Archive::Tmpfs(external.path.clone()).for_container(subject.member.secondary_name()),
+                    tmpfs,
+                ));
             }
         }
-        Ok(Trees {
+        Ok(FileSender {
             containers: subject.all().map(|one| one.container.clone()).collect(),
             trees,
-            volumes: Volumes::open(sender, id)?,
+            volumes: VolumeSender::open(sender, id)?,
             freezers: subject.all().map(|one| one.spec.freezer.clone()).collect(),
             outbox: outbox.clone(),
-            read: Reading::default(),
+            read: FileReadStats::default(),
         })
     }
 
     /// Estimates how much the next round would read and send, from names, sizes and timestamps only. Also
     /// returns how much was read since the last scan.
-    pub(super) fn look(&mut self) -> Result<Files> {
-        let began = Instant::now();
-        let (mut files, mut read) = (Files::default(), Reading::default());
+    pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
+        let started = Instant::now();
+        let (mut files, mut read) = (FileMeasurement::default(), FileReadStats::default());
         for (archive, tree) in &mut self.trees {
             let pending = tree.pending().with_context(|| format!("failed to scan the {archive}"))?;
             // Saturate, because a sparse file can have any apparent size.
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
             files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
-            read.bytes = read.bytes.saturating_add(tree.reading().bytes);
-            read.took += tree.reading().took;
+            read.bytes = read.bytes.saturating_add(tree.read_stats().bytes);
+            read.took += tree.read_stats().took;
         }
         files.send_bytes = files.send_bytes.saturating_add(self.volumes.pending()?);
         let before = std::mem::replace(&mut self.read, read);
-        files.was_read_bytes = read.bytes.saturating_sub(before.bytes);
-        files.was_read_in = read.took.saturating_sub(before.took);
-        Ok(Files { look: began.elapsed(), ..files })
+        files.last_read_bytes = read.bytes.saturating_sub(before.bytes);
+        files.last_read_time = read.took.saturating_sub(before.took);
+        Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
     }
 
     /// Sends changed files and volume blocks while `goes_on` returns true. Trees not started by then are left
     /// for the next round.
-    pub(super) fn send_while(&mut self, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        self.send_some(&|_| true, goes_on)?;
-        self.volumes.send_while(&self.outbox, goes_on)
+    pub(super) fn send_while(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.send_some(&|_| true, should_continue)?;
+        self.volumes.send_while(&self.outbox, should_continue)
     }
 
     /// Sends changes to the logs while `goes_on` returns true.
-    pub(super) fn send_logs(&mut self, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        self.send_some(&Archive::is_log, goes_on)
+    pub(super) fn send_logs(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.send_some(&Archive::is_log, should_continue)
     }
 
-    fn send_some(&mut self, which: &dyn Fn(&Archive) -> bool, goes_on: &dyn Fn() -> bool) -> Result<()> {
+    fn send_some(
+        &mut self,
+        which: &dyn Fn(&Archive) -> bool,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         let tasks = self.pids()?;
         for (archive, tree) in self.trees.iter_mut().filter(|(archive, _)| which(archive)) {
-            if !goes_on() {
+            if !should_continue() {
                 return Ok(());
             }
             let mut writer = self.outbox.archive(archive.to_string());
-            let sent = tree.send_while(&mut writer, archive.writers(&tasks), goes_on);
+            let sent = tree.send_while(&mut writer, archive.writers(&tasks), should_continue);
             sent.with_context(|| format!("failed to send the {archive}"))?;
             writer.finish()?;
         }
@@ -119,13 +126,13 @@ impl Trees {
 
     /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem is slow,
     /// so this runs during the CRIU dump. `dumping` disconnects when the dump ends.
-    pub(super) fn finish(mut self, dumping: &Receiver<Infallible>) -> Result<SentTrees> {
-        let (began_us, began) = (unix_us(), Instant::now());
+    pub(super) fn finish(mut self, dumping: &Receiver<Infallible>) -> Result<SentFiles> {
+        let (began_us, started) = (unix_us(), Instant::now());
         // Flush first, so that little remains once the volumes are frozen.
         self.volumes.pending()?;
         self.volumes.send_while(&self.outbox, &|| true)?;
         for container in &self.containers {
-            if let Err(error) = container.put_output_aside() {
+            if let Err(error) = container.flush_output() {
                 // Not fatal: with a full disk, the log would lose lines without a migration too.
                 let (instance, error) = (container.instance(), anyhow::Error::from(error));
                 tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
@@ -136,12 +143,12 @@ impl Trees {
         // frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
         let volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
-        let took = began.elapsed();
+        let took = started.elapsed();
         // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to deleted
         // files.
-        let waits = dumping.recv_timeout(DUMP_PATIENCE) == Err(RecvTimeoutError::Timeout);
+        let waits = dumping.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout);
         let volumes = volumes.filter(|_| !waits);
-        Ok(SentTrees { trees: self, volumes, began_us, took })
+        Ok(SentFiles { trees: self, volumes, began_us, took })
     }
 
     /// Sends the changes made before the freeze, and those that CRIU has made since.
@@ -151,15 +158,15 @@ impl Trees {
     }
 }
 
-impl Trees {
+impl FileSender {
     /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned guards are
     /// dropped.
-    pub(super) fn finish_volumes(&mut self) -> Result<Vec<Frozen>> {
+    pub(super) fn finish_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
         self.volumes.finish(&self.outbox)
     }
 
     /// Sends checksums of all files and volumes except logs. All other data must have been sent already.
-    pub(super) fn send_checksums(&mut self, frozen: &[Frozen]) -> Result<()> {
+    pub(super) fn send_checksums(&mut self, frozen: &[VolumeFreezeGuard]) -> Result<()> {
         let mut list = self.volumes.checksums(&self.outbox, frozen)?;
         for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
             let sums = tree.checksums(&archive.label());
@@ -181,19 +188,19 @@ impl Trees {
 
 /// The file trees after their final round, with its timing.
 #[derive(Debug)]
-pub(super) struct SentTrees {
-    pub(super) trees: Trees,
+pub(super) struct SentFiles {
+    pub(super) trees: FileSender,
     /// The frozen volumes, or `None` if they are not frozen yet or CRIU may have written to them since.
-    pub(super) volumes: Option<Vec<Frozen>>,
+    pub(super) volumes: Option<Vec<VolumeFreezeGuard>>,
     /// When the final round started, in Unix µs.
     pub(super) began_us: u64,
     pub(super) took: Duration,
 }
 
 /// Sends a file tree that is no longer being written to.
-pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut Source, tasks: &[i32]) -> Result<()> {
+pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut TreeSender, tasks: &[i32]) -> Result<()> {
     let mut writer = outbox.archive(archive.to_string());
-    tree.send(&mut writer, State::Frozen, archive.writers(tasks))
+    tree.send(&mut writer, TreeState::Frozen, archive.writers(tasks))
         .with_context(|| format!("failed to send the {archive}"))?;
     writer.finish()
 }

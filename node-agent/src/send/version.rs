@@ -1,7 +1,7 @@
 //! Negotiates the transfer protocol version for a migration.
 
 use crate::transfer::versions;
-use agent_core::versions::{Side, Versions, agree};
+use agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_proto::v1::OfferResponse;
@@ -9,8 +9,11 @@ use dray_proto::v1::OfferResponse;
 /// Returns the highest version that both this agent and the target support. If there is none, the error names
 /// the node to upgrade.
 pub(crate) fn choose(source: &NodeName, target: &NodeName, offer: &OfferResponse) -> Result<u32> {
-    let said =
+    let offered =
         offer.versions.with_context(|| format!("{target} did not report its transfer protocol versions"))?;
-    let speaks = Versions { oldest: said.oldest, newest: said.newest };
-    Ok(agree(Side { node: source, speaks: versions() }, Side { node: target, speaks })?)
+    let supported = VersionRange { oldest: offered.oldest, newest: offered.newest };
+    Ok(negotiate(
+        TransferPeer { node: source, supported: versions() },
+        TransferPeer { node: target, supported },
+    )?)
 }

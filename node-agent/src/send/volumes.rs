@@ -10,7 +10,7 @@ use crate::transfer::{Archive, Outbox, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Checksums;
 use container_checkpoint::watches::watched_devices;
-use container_volume::{Frozen, Source, freeze};
+use container_volume::{BlockSender, VolumeFreezeGuard, freeze};
 use dray_model::ids::InstanceId;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -19,30 +19,37 @@ use std::time::{Duration, Instant};
 /// How long to wait for a frozen volume to stop discarding blocks before checksumming fails, and the polling
 /// interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
-const DISCARD_PAUSE: Duration = Duration::from_millis(20);
+const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The volumes of a task that is being sent.
 #[derive(Debug)]
-pub(super) struct Volumes(Vec<Volume>);
+pub(super) struct VolumeSender(Vec<Volume>);
 
 #[derive(Debug)]
 struct Volume {
     archive: Archive,
-    source: Source,
+    source: BlockSender,
     image: PathBuf,
     /// The volume's mount point.
-    files: PathBuf,
+    mount_point: PathBuf,
 }
 
-impl Volumes {
+impl VolumeSender {
     /// Starts tracking writes to the volumes without sending anything.
-    pub(super) fn open(sender: &super::Source, id: &InstanceId) -> Result<Volumes> {
+    pub(super) fn open(sender: &super::MigrationSource, id: &InstanceId) -> Result<VolumeSender> {
         let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
-        let open = |(name, home): (String, crate::instance::Home)| {
-            let source = home.track(&sender.node).with_context(|| format!("failed to track writes to volume {name}"))?;
-            Ok(Volume { archive: Archive::Blocks(name), source, image: home.image(), files: home.files() })
+        let open = |(name, home): (String, crate::instance::LocalVolume)| {
+            let source = home
+                .track(&sender.node)
+                .with_context(|| format!("failed to track writes to volume {name}"))?;
+            Ok(Volume {
+                archive: Archive::Blocks(name),
+                source,
+                image: home.image(),
+                mount_point: home.mount_point(),
+            })
         };
-        Ok(Volumes(images.map(open).collect::<Result<_>>()?))
+        Ok(VolumeSender(images.map(open).collect::<Result<_>>()?))
     }
 
     /// Returns the number of bytes that the next round would send.
@@ -55,10 +62,12 @@ impl Volumes {
     }
 
     /// Sends the blocks written since the last round while `goes_on` returns true.
-    pub(super) fn send_while(&mut self, outbox: &Outbox, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| goes_on()) {
+    pub(super) fn send_while(&mut self, outbox: &Outbox, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
             let mut writer = outbox.archive(archive.to_string());
-            source.send_while(&mut writer, goes_on).with_context(|| format!("failed to send the {archive}"))?;
+            source
+                .send_while(&mut writer, should_continue)
+                .with_context(|| format!("failed to send the {archive}"))?;
             writer.finish()?;
         }
         Ok(())
@@ -70,21 +79,27 @@ impl Volumes {
             return false;
         }
         let watched = watched_devices(pids);
-        self.0.iter().any(|volume| volume.files.metadata().is_ok_and(|root| watched.contains(&root.dev())))
+        self.0
+            .iter()
+            .any(|volume| volume.mount_point.metadata().is_ok_and(|root| watched.contains(&root.dev())))
     }
 
     /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They stay
     /// frozen until the returned guards are dropped.
-    pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<Frozen>> {
+    pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<VolumeFreezeGuard>> {
         let finish = |volume: &mut Volume| {
-            let frozen = freeze(&volume.files)?;
+            let frozen = freeze(&volume.mount_point)?;
             volume.send_rest(outbox, &frozen).map(|()| frozen)
         };
         self.0.iter_mut().map(finish).collect()
     }
 
-    /// Computes the checksums of the volume images. `frozen` is the result of [`Volumes::finish`].
-    pub(super) fn checksums(&mut self, outbox: &Outbox, frozen: &[Frozen]) -> Result<TreeChecksums> {
+    /// Computes the checksums of the volume images. `frozen` is the result of [`VolumeSender::finish`].
+    pub(super) fn checksums(
+        &mut self,
+        outbox: &Outbox,
+        frozen: &[VolumeFreezeGuard],
+    ) -> Result<TreeChecksums> {
         let of = |(volume, frozen): (&mut Volume, _)| {
             Ok((volume.archive.to_string(), volume.checksums(outbox, frozen)?))
         };
@@ -98,27 +113,27 @@ impl Volumes {
 }
 
 impl Volume {
-    fn send_rest(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<()> {
+    fn send_rest(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<()> {
         let mut writer = outbox.archive(self.archive.to_string());
-        let sent = self.source.send_rest(&mut writer, frozen);
+        let sent = self.source.send_final(&mut writer, frozen);
         sent.with_context(|| format!("failed to send the remaining blocks of the {}", self.archive))?;
         writer.finish()
     }
 
     /// Checksums the image once it is stable. ext4 discards freed blocks even while frozen, so such discards
     /// are sent until they stop.
-    fn checksums(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<Checksums> {
-        let (label, began) = (self.archive.label(), Instant::now());
+    fn checksums(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<Checksums> {
+        let (label, started) = (self.archive.label(), Instant::now());
         loop {
             if self.source.is_unchanged()? {
                 let sums = Checksums::of_image(&label, &self.image);
                 if self.source.is_unchanged()? {
                     return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }
-            } else if began.elapsed() > DISCARD_TIMEOUT {
+            } else if started.elapsed() > DISCARD_TIMEOUT {
                 bail!("{label} is still changing {DISCARD_TIMEOUT:?} after it was frozen");
             }
-            std::thread::sleep(DISCARD_PAUSE);
+            std::thread::sleep(DISCARD_POLL_INTERVAL);
             self.send_rest(outbox, frozen)?;
         }
     }

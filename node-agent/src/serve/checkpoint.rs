@@ -1,8 +1,10 @@
 //! Serves checkpoint files to other nodes, and exports and imports them for users. Exports and imports are
 //! always a single full checkpoint without a base.
 
-use super::{Answers, failed};
-use crate::checkpoint::{Chain, Checkpoints, Header, Writer, chain, create, describe, refresh};
+use super::{ResponseStream, internal_error};
+use crate::checkpoint::{
+    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe, ensure_chain, refresh,
+};
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
@@ -27,29 +29,31 @@ pub(super) fn fetch(
     checkpoints: &Checkpoints,
     node: &NodeName,
     request: &FetchCheckpointRequest,
-) -> Result<Answers<CheckpointChunk>, Status> {
-    let name = named(&request.name)?;
+) -> Result<ResponseStream<CheckpointChunk>, Status> {
+    let name = parse_name(&request.name)?;
     let assignment = checkpoints.node.assignment();
     let order = assignment.checkpoints.get(&name).filter(|order| order.readers.contains(node));
     if order.is_none() {
-        return Err(Status::permission_denied(format!("node {node} is not allowed to read checkpoint {name}")));
+        return Err(Status::permission_denied(format!(
+            "node {node} is not allowed to read checkpoint {name}"
+        )));
     }
     if checkpoints.digest(&name).as_ref() != Some(&request.digest) {
         return Err(Status::not_found(format!("checkpoint {name} not found on this node")));
     }
     let path = checkpoints.store.path(&name);
-    Ok(answers(move |to| copy(File::open(&path).with_context(|| path.display().to_string())?, to)))
+    Ok(spawn_stream(move |to| copy(File::open(&path).with_context(|| path.display().to_string())?, to)))
 }
 
 /// Streams a checkpoint as a single self-contained file, merged with its bases.
 pub(super) async fn export(
     checkpoints: &Checkpoints,
     request: &FetchCheckpointRequest,
-) -> Result<Answers<CheckpointChunk>, Status> {
-    let name = named(&request.name)?;
-    let files = chain(checkpoints, &name).await.map_err(|error| failed(&error))?;
-    let draft = checkpoints.store.draft();
-    Ok(answers(move |to| {
+) -> Result<ResponseStream<CheckpointChunk>, Status> {
+    let name = parse_name(&request.name)?;
+    let files = ensure_chain(checkpoints, &name).await.map_err(|error| internal_error(&error))?;
+    let draft = checkpoints.store.temp_file();
+    Ok(spawn_stream(move |to| {
         flatten(&files, draft.path())?;
         copy(File::open(draft.path())?, to)
     }))
@@ -57,22 +61,22 @@ pub(super) async fn export(
 
 /// Merges a chain of incremental checkpoint files into one full checkpoint.
 fn flatten(files: &[std::path::PathBuf], to: &Path) -> Result<()> {
-    let mut chain = Chain::open(files)?;
-    let mut header = Header { base_digest: None, ..chain.header().clone() };
+    let mut chain = CheckpointChain::open(files)?;
+    let mut header = CheckpointHeader { base_digest: None, ..chain.header().clone() };
     header.subject.base = None;
-    let mut writer = Writer::create(to, &header, None)?;
+    let mut writer = CheckpointWriter::create(to, &header, None)?;
     chain.replay(&mut |message| writer.put(message))?;
     writer.finish(chain.trailer())
 }
 
-fn answers(
+fn spawn_stream(
     work: impl FnOnce(&mpsc::Sender<Result<CheckpointChunk, Status>>) -> Result<()> + Send + 'static,
-) -> Answers<CheckpointChunk> {
+) -> ResponseStream<CheckpointChunk> {
     let (to, stream) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = work(&to) {
             // Ignore a send failure: the client has disconnected.
-            let _ = to.blocking_send(Err(failed(&error)));
+            let _ = to.blocking_send(Err(internal_error(&error)));
         }
     });
     ReceiverStream::new(stream)
@@ -97,23 +101,27 @@ pub(super) async fn import(
     let Some(Message::Name(name)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
     };
-    let name = named(&name)?;
+    let name = parse_name(&name)?;
     if checkpoints.digest(&name).is_some() {
         return Err(Status::already_exists(format!("checkpoint {name} already exists on this node")));
     }
-    let draft = checkpoints.store.draft();
-    let mut file = create(draft.path()).map_err(|error| failed(&error))?;
+    let draft = checkpoints.store.temp_file();
+    let mut file = create(draft.path()).map_err(|error| internal_error(&error))?;
     let mut bytes = 0;
     while let Some(request) = requests.message().await? {
         let Some(Message::Chunk(chunk)) = request.message else {
-            return Err(Status::invalid_argument("unexpected message: expected a chunk of the checkpoint file"));
+            return Err(Status::invalid_argument(
+                "unexpected message: expected a chunk of the checkpoint file",
+            ));
         };
         bytes += chunk.len() as u64;
         if bytes > IMPORT_BYTES_MAX {
-            return Err(Status::invalid_argument(format!("checkpoint file exceeds the limit of {IMPORT_BYTES_MAX} bytes")));
+            return Err(Status::invalid_argument(format!(
+                "checkpoint file exceeds the limit of {IMPORT_BYTES_MAX} bytes"
+            )));
         }
         let written = tokio::task::block_in_place(|| {
-            checkpoints.machine.bounds.reserve.check().and_then(|()| file.write_all(&chunk))
+            checkpoints.machine.limits.reserve.check().and_then(|()| file.write_all(&chunk))
         });
         written.map_err(|error| Status::internal(format!("failed to write the checkpoint file: {error}")))?;
     }
@@ -130,22 +138,22 @@ pub(super) async fn import(
 /// Validates an imported checkpoint by reading it in full, then adds it to the store. Rejects a file that
 /// can't be restored.
 fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Result<ImportCheckpointResponse> {
-    let mut chain = Chain::open(&[path.to_owned()])?;
+    let mut chain = CheckpointChain::open(&[path.to_owned()])?;
     ensure!(chain.header().subject.base.is_none(), "the checkpoint is incremental and its base is missing");
     chain.replay(&mut |_| Ok(()))?;
     let (header, trailer) = (chain.header().clone(), *chain.trailer());
     let file = describe(path, trailer.at_ms)?;
     // Protect the checkpoint before adding it to the store, or it would be garbage-collected as unassigned.
-    checkpoints.expected.expect(name.clone());
-    checkpoints.store.adopt_new(path, name, &file)?;
+    checkpoints.expected.insert(name.clone());
+    checkpoints.store.commit_new(path, name, &file)?;
     Ok(ImportCheckpointResponse {
         subject: Some(header.subject.into()),
         file: Some(file.into()),
-        figures: Some(trailer.figures.into()),
+        stats: Some(trailer.stats.into()),
         capabilities: Some(header.capabilities.into()),
     })
 }
 
-fn named(name: &str) -> Result<CheckpointName, Status> {
+fn parse_name(name: &str) -> Result<CheckpointName, Status> {
     name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))
 }

@@ -1,11 +1,11 @@
 //! The `Containers` gRPC service: attach, copy, top, stats, diff and commit. Only schedulers may call it.
 
 mod attach;
+mod changes;
 mod copy;
 mod usage;
-mod written;
 
-use super::{Agent, Answers, scheduler};
+use super::{AgentService, ResponseStream, require_scheduler};
 use dray_proto::v1::containers_server::Containers;
 use dray_proto::v1::{
     AttachRequest, AttachResponse, CommitRequest, ContainerRef, CopyInRequest, CopyOutRequest, CopyResponse,
@@ -15,17 +15,17 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 #[tonic::async_trait]
-impl Containers for Agent {
-    type AttachStream = Answers<AttachResponse>;
-    type CopyOutStream = Answers<CopyResponse>;
-    type CopyInStream = Answers<CopyResponse>;
+impl Containers for AgentService {
+    type AttachStream = ResponseStream<AttachResponse>;
+    type CopyOutStream = ResponseStream<CopyResponse>;
+    type CopyInStream = ResponseStream<CopyResponse>;
     type DiffStream = BoxStream<'static, Result<FileChange, Status>>;
 
     async fn attach(
         &self,
         request: Request<Streaming<AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         attach::attach(self, request.into_inner()).await.map(Response::new)
     }
 
@@ -33,7 +33,7 @@ impl Containers for Agent {
         &self,
         request: Request<CopyOutRequest>,
     ) -> Result<Response<Self::CopyOutStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         copy::copy_out(self, request.into_inner()).await.map(Response::new)
     }
 
@@ -41,28 +41,28 @@ impl Containers for Agent {
         &self,
         request: Request<Streaming<CopyInRequest>>,
     ) -> Result<Response<Self::CopyInStream>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         copy::copy_in(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn top(&self, request: Request<ContainerRef>) -> Result<Response<TopResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         usage::top(self, request.get_ref()).await.map(Response::new)
     }
 
     async fn stats(&self, request: Request<StatsRequest>) -> Result<Response<StatsResponse>, Status> {
-        scheduler(&request)?;
+        require_scheduler(&request)?;
         usage::stats(self, &request.get_ref().names).await.map(Response::new)
     }
 
     async fn diff(&self, request: Request<ContainerRef>) -> Result<Response<Self::DiffStream>, Status> {
-        scheduler(&request)?;
-        let changes = written::diff(self, request.get_ref()).await?;
+        require_scheduler(&request)?;
+        let changes = changes::diff(self, request.get_ref()).await?;
         Ok(Response::new(stream::iter(changes).map(Ok).boxed()))
     }
 
     async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<Image>, Status> {
-        scheduler(&request)?;
-        written::commit(self, request.into_inner()).await.map(Response::new)
+        require_scheduler(&request)?;
+        changes::commit(self, request.into_inner()).await.map(Response::new)
     }
 }

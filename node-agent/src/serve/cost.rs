@@ -10,28 +10,28 @@
 //! The size of the final pre-copy round is unknown in advance, so a pre-copy migration's freeze can take
 //! longer than estimated.
 
-use crate::send::Known;
-use agent_core::converge::BANDWIDTH_ASSUMED;
+use crate::send::PastCosts;
+use agent_core::converge::ASSUMED_BANDWIDTH;
 use agent_core::rate::time;
-use container_checkpoint::preflight::Report;
-use dray_model::migration::{Engine, Terms};
-use dray_proto::v1::Estimate;
+use container_checkpoint::preflight::PreflightReport;
+use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_proto::v1::MigrationEstimate;
 
 /// Assumed throughput for shared memory during the freeze, in bytes per second. The source compares it and
 /// the target restores it.
-const SHARING: u64 = 1_000_000_000;
+const SHARED_MEMORY_BYTES_PER_S: u64 = 1_000_000_000;
 
 /// The inputs of a cost estimate: migration parameters, measurements from earlier migrations, and the node's
 /// bandwidth limit.
-pub(super) struct Way {
-    pub(super) terms: Terms,
-    pub(super) known: Known,
+pub(super) struct EstimateInputs {
+    pub(super) params: MigrationParams,
+    pub(super) known: PastCosts,
     /// Combined bandwidth limit of this node's outgoing migrations, in bytes per second.
     pub(super) node_limit: Option<u64>,
 }
 
 /// Bytes sent before the freeze, bytes sent during it, and bytes of shared memory compared during it.
-struct Bytes {
+struct TransferSizes {
     running: u64,
     frozen: u64,
     compared: u64,
@@ -39,36 +39,42 @@ struct Bytes {
 
 /// Estimates the cost of a migration, using the bandwidth measured in earlier migrations to the target or
 /// else a default. Bandwidth limits don't apply during the freeze.
-pub(super) fn estimate(report: &Report, files_bytes: u64, way: &Way) -> Estimate {
-    let Way { terms, known, node_limit } = way;
-    let free = known.bandwidth.unwrap_or(BANDWIDTH_ASSUMED).max(1);
-    let limits = terms.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
+pub(super) fn estimate(
+    report: &PreflightReport,
+    files_bytes: u64,
+    inputs: &EstimateInputs,
+) -> MigrationEstimate {
+    let EstimateInputs { params, known, node_limit } = inputs;
+    let free = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
+    let limits = params.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
     let bandwidth = limits.fold(free, u64::min).max(1);
-    let Bytes { running, frozen, compared } = bytes(report, files_bytes, way);
+    let TransferSizes { running, frozen, compared } = bytes(report, files_bytes, inputs);
     let fixed_us = u64::try_from(known.fixed.as_micros()).unwrap_or(u64::MAX);
-    Estimate {
+    MigrationEstimate {
         memory_bytes: report.resident_bytes,
         files_bytes,
         dirty_bytes_per_s: 0,
         bandwidth_bytes_per_s: bandwidth,
         precopy_us: time_us(running, bandwidth),
-        freeze_us: fixed_us.saturating_add(time_us(frozen, free)).saturating_add(time_us(compared, SHARING)),
+        freeze_us: fixed_us
+            .saturating_add(time_us(frozen, free))
+            .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S)),
         processes: u32::try_from(report.processes).unwrap_or(u32::MAX),
     }
 }
 
-fn bytes(report: &Report, files_bytes: u64, way: &Way) -> Bytes {
+fn bytes(report: &PreflightReport, files_bytes: u64, inputs: &EstimateInputs) -> TransferSizes {
     let memory = report.resident_bytes;
-    match (way.terms.mode.has_rounds(), way.terms.engine) {
-        (true, Engine::SoftDirty | Engine::WriteProtect) => {
+    match (inputs.params.mode.has_precopy(), inputs.params.engine) {
+        (true, TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
             // If the fixed overhead was measured on this same task, it already includes the time for shared
             // memory.
-            let compared = if way.known.is_own { 0 } else { report.shared_bytes.min(memory) };
-            Bytes { running: memory.saturating_add(files_bytes), frozen: 0, compared }
+            let compared = if inputs.known.measured_for_task { 0 } else { report.shared_bytes.min(memory) };
+            TransferSizes { running: memory.saturating_add(files_bytes), frozen: 0, compared }
         }
-        (true, Engine::None) => Bytes { running: files_bytes, frozen: memory, compared: 0 },
-        (false, Engine::None | Engine::SoftDirty | Engine::WriteProtect) => {
-            Bytes { running: 0, frozen: memory.saturating_add(files_bytes), compared: 0 }
+        (true, TrackingEngine::None) => TransferSizes { running: files_bytes, frozen: memory, compared: 0 },
+        (false, TrackingEngine::None | TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
+            TransferSizes { running: 0, frozen: memory.saturating_add(files_bytes), compared: 0 }
         }
     }
 }
@@ -88,8 +94,14 @@ mod tests {
     /// Checks the estimate for a task with 90 MB of private memory, 10 MB of shared memory and 20 MB of
     /// files, on a 100 MB/s link.
     #[track_caller]
-    fn check(mode: MigrationMode, engine: Engine, is_own: bool, precopy_ms: u64, freeze_ms: u64) {
-        let report = Report {
+    fn check(
+        mode: MigrationMode,
+        engine: TrackingEngine,
+        measured_for_task: bool,
+        precopy_ms: u64,
+        freeze_ms: u64,
+    ) {
+        let report = PreflightReport {
             blockers: Vec::new(),
             processes: 2,
             resident_bytes: 100 * MB,
@@ -97,9 +109,9 @@ mod tests {
             huge_bytes: 0,
             ghost_bytes: 0,
             bits32: None,
-            ..Report::default()
+            ..PreflightReport::default()
         };
-        let terms = Terms {
+        let params = MigrationParams {
             mode,
             engine,
             downtime_budget_ms: 100,
@@ -108,31 +120,32 @@ mod tests {
             bandwidth_bytes_per_s: Some(50 * MB),
             verify: dray_model::spec::Verification::State,
         };
-        let known = Known { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40), is_own };
-        let way = Way { terms, known, node_limit: Some(25 * MB) };
+        let known =
+            PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40), measured_for_task };
+        let way = EstimateInputs { params, known, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
         let found = (found.precopy_us / 1000, found.freeze_us / 1000, found.bandwidth_bytes_per_s);
         assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {engine:?}");
     }
 
     #[test]
-    fn with_rounds_the_freeze_is_for_looking_at_shared_memory() {
-        check(MigrationMode::Auto, Engine::WriteProtect, false, 4800, 50);
-        check(MigrationMode::PostCopy, Engine::SoftDirty, false, 4800, 50);
+    fn precopy_freeze_covers_shared_memory_comparison() {
+        check(MigrationMode::Auto, TrackingEngine::WriteProtect, false, 4800, 50);
+        check(MigrationMode::PostCopy, TrackingEngine::SoftDirty, false, 4800, 50);
     }
 
     #[test]
-    fn what_a_task_of_before_took_has_its_shared_memory_in_it() {
-        check(MigrationMode::PreCopy, Engine::WriteProtect, true, 4800, 40);
+    fn own_measurement_includes_shared_memory() {
+        check(MigrationMode::PreCopy, TrackingEngine::WriteProtect, true, 4800, 40);
     }
 
     #[test]
-    fn without_an_engine_memory_goes_over_frozen() {
-        check(MigrationMode::Auto, Engine::None, false, 800, 1040);
+    fn without_tracking_memory_is_sent_while_frozen() {
+        check(MigrationMode::Auto, TrackingEngine::None, false, 800, 1040);
     }
 
     #[test]
-    fn stop_and_copy_carries_nothing_before() {
-        check(MigrationMode::StopCopy, Engine::None, false, 0, 1240);
+    fn stop_and_copy_sends_nothing_before_freeze() {
+        check(MigrationMode::StopCopy, TrackingEngine::None, false, 0, 1240);
     }
 }

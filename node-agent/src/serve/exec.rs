@@ -4,14 +4,14 @@
 //! command exits, the client gets all of its output. Background processes that it leaves behind are not
 //! waited for, and their output is closed.
 
-use super::chosen::Chosen;
-use super::pipes::{watched, write_all};
-use super::threads::rationed;
-use super::{Agent, Answers};
+use super::pipes::{async_fd, write_all};
+use super::selected::SelectedContainer;
+use super::threads::spawn_limited;
+use super::{AgentService, ResponseStream};
 use anyhow::anyhow;
-use container_runtime::{Exec, ExecError, ExecRequest as Order, ExecStdio, TerminalSize};
+use container_runtime::{Exec, ExecError, ExecRequest as RuntimeExecRequest, ExecStdio, TerminalSize};
 use dray_proto::v1::exec_request::Message;
-use dray_proto::v1::exec_response::Message as Said;
+use dray_proto::v1::exec_response::Message as ResponseMessage;
 use dray_proto::v1::{ContainerRef, ExecRequest, ExecResponse, ExecStart};
 use futures::future::join_all;
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -30,42 +30,44 @@ const OUTPUT_GRACE: Duration = Duration::from_millis(250);
 /// Upper bound on the unread bytes that a terminal can buffer.
 const TERMINAL_BYTES_MAX: usize = 1 << 20;
 
-type Answer = mpsc::Sender<Result<ExecResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<ExecResponse, Status>>;
 
 /// Runs the command specified in the stream's first message.
 pub(super) async fn exec(
-    agent: Agent,
+    agent: AgentService,
     mut requests: Streaming<ExecRequest>,
-) -> Result<Answers<ExecResponse>, Status> {
+) -> Result<ResponseStream<ExecResponse>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the command"));
     };
-    let chosen =
-        Chosen::find(&agent, &ContainerRef { task: start.task.clone(), container: start.container.clone() })?;
+    let chosen = SelectedContainer::find(
+        &agent,
+        &ContainerRef { task: start.task.clone(), container: start.container.clone() },
+    )?;
     if chosen.task.paused {
-        return Err(chosen.refusal("is paused; run `clusterctl unpause` first"));
+        return Err(chosen.precondition_error("is paused; run `clusterctl unpause` first"));
     }
     let container = chosen.running(&agent).await?;
-    let order = order(&start);
-    let begun = rationed(move || container.exec(&agent.machine.runtime, &order)).await;
-    let mut exec = begun.map_err(|error| super::failed(&error))?.map_err(refused)?;
+    let order = runtime_request(&start);
+    let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
+    let mut exec = begun.map_err(|error| super::internal_error(&error))?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
     let (answer, answers) = mpsc::channel(16);
-    let (ends, line) = (Ends::of(stdio, start.stdin)?, watched(exec.as_fd().try_clone_to_owned()?)?);
+    let (ends, control) = (CommandIo::of(stdio, start.stdin)?, async_fd(exec.as_fd().try_clone_to_owned()?)?);
     let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
     tokio::spawn(async move {
-        attend(exec, &line, &ends.outputs, &answer).await;
+        forward_until_exit(exec, &control, &ends.outputs, &answer).await;
         input.abort();
     });
     Ok(ReceiverStream::new(answers))
 }
 
-fn order(start: &ExecStart) -> Order {
+fn runtime_request(start: &ExecStart) -> RuntimeExecRequest {
     let side = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
     let size = start.size.map_or((24, 80), |size| (side(size.rows), side(size.columns)));
     let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    Order {
+    RuntimeExecRequest {
         args: start.command.clone(),
         env: start.tty.then(|| "TERM=xterm".into()).into_iter().chain(start.env.clone()).collect(),
         user: given(&start.user),
@@ -80,56 +82,64 @@ fn refused(error: ExecError) -> Status {
 }
 
 /// One of a command's output streams, with the function that wraps its bytes in a response message.
-type Output = (AsyncFd<OwnedFd>, fn(bytes::Bytes) -> Said);
+type Output = (AsyncFd<OwnedFd>, fn(bytes::Bytes) -> ResponseMessage);
 
 /// The agent's ends of a command's stdio pipes or terminal.
-struct Ends {
+struct CommandIo {
     outputs: Vec<Output>,
     input: Option<AsyncFd<OwnedFd>>,
     terminal: Option<OwnedFd>,
 }
 
-impl Ends {
-    fn of(stdio: ExecStdio, has_input: bool) -> std::io::Result<Ends> {
+impl CommandIo {
+    fn of(stdio: ExecStdio, has_input: bool) -> std::io::Result<CommandIo> {
         match stdio {
-            ExecStdio::Pipes { stdin, stdout, stderr } => Ok(Ends {
-                outputs: vec![(unblocked(stdout)?, Said::Stdout), (unblocked(stderr)?, Said::Stderr)],
-                input: has_input.then_some(unblocked(stdin)?),
+            ExecStdio::Pipes { stdin, stdout, stderr } => Ok(CommandIo {
+                outputs: vec![
+                    (nonblocking(stdout)?, ResponseMessage::Stdout),
+                    (nonblocking(stderr)?, ResponseMessage::Stderr),
+                ],
+                input: has_input.then_some(nonblocking(stdin)?),
                 terminal: None,
             }),
-            ExecStdio::Terminal { master } => Ok(Ends {
-                outputs: vec![(unblocked(master.try_clone()?)?, Said::Stdout)],
-                input: Some(unblocked(master.try_clone()?)?),
+            ExecStdio::Terminal { master } => Ok(CommandIo {
+                outputs: vec![(nonblocking(master.try_clone()?)?, ResponseMessage::Stdout)],
+                input: Some(nonblocking(master.try_clone()?)?),
                 terminal: Some(master),
             }),
         }
     }
 }
 
-fn unblocked(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
+fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     rustix::io::ioctl_fionbio(&fd, true)?;
-    watched(fd)
+    async_fd(fd)
 }
 
 /// Forwards a command's output and then its exit code. `line` becomes readable when the command exits.
-async fn attend(mut exec: Exec, line: &AsyncFd<OwnedFd>, outputs: &[Output], answer: &Answer) {
-    let pumps = join_all(outputs.iter().map(|output| pump(output, line, answer)));
+async fn forward_until_exit(
+    mut exec: Exec,
+    control: &AsyncFd<OwnedFd>,
+    outputs: &[Output],
+    answer: &ResponseSender,
+) {
+    let pumps = join_all(outputs.iter().map(|output| pump(output, control, answer)));
     let has_ended = tokio::select! {
         // Cancel-safe: output is dropped only if the client has disconnected.
-        _ = async { tokio::join!(pumps, line.readable()) } => true,
+        _ = async { tokio::join!(pumps, control.readable()) } => true,
         () = answer.closed() => false,
     };
     // Dropping `exec` kills the command if it is still running, and waits for its helper process.
-    let Ok(Some(ended)) = rationed(move || has_ended.then(|| exec.wait())).await else { return };
-    let last = ended.map(|exit| ExecResponse { message: Some(Said::ExitCode(exit.code)) });
+    let Ok(Some(ended)) = spawn_limited(move || has_ended.then(|| exec.wait())).await else { return };
+    let last = ended.map(|exit| ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) });
     let _ = answer.send(last.map_err(refused)).await;
 }
 
 /// Forwards one output stream until it closes or the command exits.
-async fn pump((fd, said): &Output, line: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<()> {
-    let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(said(bytes.into())) }));
+async fn pump((fd, wrap): &Output, control: &AsyncFd<OwnedFd>, answer: &ResponseSender) -> Option<()> {
+    let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
     let mut over = std::pin::pin!(async {
-        let _ended = line.readable().await;
+        let _ended = control.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;
     });
     loop {

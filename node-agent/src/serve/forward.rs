@@ -1,6 +1,6 @@
 //! Port forwarding from users to tasks on this node.
 
-use super::{Agent, Answers};
+use super::{AgentService, ResponseStream};
 use crate::instance::live;
 use anyhow::Context as _;
 use container_network::NetNs;
@@ -25,9 +25,9 @@ const CHUNK_BYTES: usize = 32 << 10;
 
 /// Forwards a TCP connection to the task and port specified in the stream's first message.
 pub(super) async fn forward(
-    agent: &Agent,
+    agent: &AgentService,
     mut requests: Streaming<ForwardRequest>,
-) -> Result<Answers<ForwardResponse>, Status> {
+) -> Result<ResponseStream<ForwardResponse>, Status> {
     let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the task and port"));
     };
@@ -35,7 +35,9 @@ pub(super) async fn forward(
     let port = u16::try_from(start.port)
         .map_err(|_| Status::invalid_argument(format!("invalid port {}", start.port)))?;
     let stream = connect(agent, &task, port).await;
-    let stream = stream.map_err(|error| Status::unavailable(format!("failed to connect to port {port} of {task}: {error}")))?;
+    let stream = stream.map_err(|error| {
+        Status::unavailable(format!("failed to connect to port {port} of {task}: {error}"))
+    })?;
     let (from_task, to_task) = stream.into_split();
     let (answer, answers) = mpsc::channel(16);
     tokio::spawn(feed(requests, to_task));
@@ -45,9 +47,10 @@ pub(super) async fn forward(
 
 /// Connects to the task's IP like any other task would, so that the connection survives a migration. If that
 /// is refused, connects to localhost inside the container's network namespace.
-async fn connect(agent: &Agent, task: &TaskId, port: u16) -> io::Result<TcpStream> {
+async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<TcpStream> {
     let assigned = agent.node.assignment().tasks.get(task).cloned();
-    let assigned = assigned.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "task not found on this node"))?;
+    let assigned =
+        assigned.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "task not found on this node"))?;
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((assigned.ip, port))).await;
     match connected.map_err(|_| io::Error::from(ErrorKind::TimedOut))? {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -56,7 +59,7 @@ async fn connect(agent: &Agent, task: &TaskId, port: u16) -> io::Result<TcpStrea
                 let (container, _) = live(machine, &id)?;
                 let init = container.init()?.context("container has no running process")?;
                 let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                let namespace = NetNs::from(init.network()?);
+                let namespace = NetNs::from(init.open_netns()?);
                 let stream =
                     namespace.run(move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))??;
                 stream.set_nonblocking(true)?;

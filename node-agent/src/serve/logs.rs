@@ -4,18 +4,18 @@
 mod files;
 mod selection;
 
-use super::threads::rationed;
-use super::{Agent, Answers};
-use crate::instance::{Member, cause, log_dir, previous_log_dir, runtime_id};
-use crate::life::model_exit;
-use crate::probe::standing;
-use agent_core::backoff::is_restarted;
+use super::threads::spawn_limited;
+use super::{AgentService, ResponseStream};
+use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir, runtime_id};
+use crate::lifecycle::model_exit;
+use crate::probe::task_health;
+use agent_core::backoff::should_restart;
 use anyhow::{Context as _, Result};
 use dray_linux::clock::unix_ms;
 use dray_model::ids::{InstanceId, TaskId};
-use dray_proto::v1::{LogPlace, LogsRequest, LogsResponse};
-use files::{Log, Piece};
-use selection::Selection;
+use dray_proto::v1::{LogCursor, LogsRequest, LogsResponse};
+use files::{LogEntry, LogReader};
+use selection::LogFilter;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -23,17 +23,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Maximum number of log entries per message. An entry has up to 16 KiB, and a message may have 4 MiB.
-const BATCH_PIECES: usize = 128;
+const MAX_BATCH_ENTRIES: usize = 128;
 /// Polling interval when following a log.
-const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-type Answer = mpsc::Sender<Result<LogsResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<LogsResponse, Status>>;
 
 /// Streams the log of a task on this node.
-pub(super) async fn logs(agent: Agent, request: LogsRequest) -> Result<Answers<LogsResponse>, Status> {
+pub(super) async fn logs(
+    agent: AgentService,
+    request: LogsRequest,
+) -> Result<ResponseStream<LogsResponse>, Status> {
     let task: TaskId = request.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
     let id = instance(&agent, &task)?;
-    let member = super::member(&agent, &id, &request.container)?;
+    let member = super::find_container(&agent, &id, &request.container)?;
     let (present, previous) = (log_dir(&agent.machine, &member), previous_log_dir(&agent.machine, &member));
     if request.previous && !previous.is_dir() {
         return Err(Status::not_found(format!("task {task} has no previous container on this node")));
@@ -44,7 +47,7 @@ pub(super) async fn logs(agent: Agent, request: LogsRequest) -> Result<Answers<L
     tokio::spawn(async move {
         if let Err(error) = send(dir, &request, &answer, move || may_write(&agent, &member)).await {
             // Ignore a send failure: the client has disconnected.
-            let _ = answer.send(Err(super::failed(&error))).await;
+            let _ = answer.send(Err(super::internal_error(&error))).await;
         }
     });
     Ok(ReceiverStream::new(stream))
@@ -52,7 +55,7 @@ pub(super) async fn logs(agent: Agent, request: LogsRequest) -> Result<Answers<L
 
 /// Finds a task's newest instance on this node, including one that has no container because it is between
 /// restarts.
-fn instance(agent: &Agent, task: &TaskId) -> Result<InstanceId, Status> {
+fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
     let names = agent
         .machine
         .runtime
@@ -65,14 +68,15 @@ fn instance(agent: &Agent, task: &TaskId) -> Result<InstanceId, Status> {
         .tasks
         .get(task)
         .map(|own| InstanceId { task: task.clone(), epoch: own.epoch });
-    let restarting = assigned.filter(|id| previous_log_dir(&agent.machine, &Member::main(id)).is_dir());
+    let restarting =
+        assigned.filter(|id| previous_log_dir(&agent.machine, &InstanceContainer::main(id)).is_dir());
     let newest = ids.filter(|id| id.task == *task).max_by_key(|id| id.epoch).or(restarting);
     newest.ok_or_else(|| Status::not_found(format!("task {task} has no container on this node yet")))
 }
 
 /// Whether a container may still write to its log on this node. False once it has migrated away, or has
 /// exited and won't restart.
-fn may_write(agent: &Agent, member: &Member) -> bool {
+fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     let id = &member.instance;
     let restart = {
         let assignment = agent.node.assignment();
@@ -86,73 +90,75 @@ fn may_write(agent: &Agent, member: &Member) -> bool {
     let own =
         state.and_then(|state| state.exit).map(|exit| model_exit(&exit)).or(finished.map(|one| one.exit));
     // If an init container failed, the other containers never start.
-    let exit = cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
-    let ill = standing(&agent.machine, id).is_ill();
-    restart.is_some_and(|restart| restarts || exit.is_none_or(|exit| is_restarted(&restart, &exit, ill)))
+    let exit = exit_cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
+    let ill = task_health(&agent.machine, id).is_unhealthy();
+    restart.is_some_and(|restart| restarts || exit.is_none_or(|exit| should_restart(&restart, &exit, ill)))
 }
 
 /// Sends the requested log lines. When following, continues for as long as `may_grow` returns true.
 async fn send(
     dir: PathBuf,
     request: &LogsRequest,
-    answer: &Answer,
+    responses: &ResponseSender,
     may_grow: impl Fn() -> bool + Clone + Send + 'static,
 ) -> Result<()> {
     let since_ms = request.since_ms.map_or(0, |ms| unix_ms().saturating_sub(ms));
-    let mut out = Out { answer, selection: Selection::new(since_ms, request.tail_lines), read: None };
+    let mut out =
+        LogSender { responses, selection: LogFilter::new(since_ms, request.tail_lines), read: None };
     let after = request.after;
-    let mut log = out.catch_up(rationed(move || Log::open(&dir, after)).await??).await?;
+    let mut log = out.catch_up(spawn_limited(move || LogReader::open(&dir, after)).await??).await?;
     let tail = out.selection.take_tail();
     out.send(&tail).await?;
     // Send this even if there were no lines, so that a following client knows that all further lines are new.
-    out.say(LogsResponse { lines: Vec::new(), read: out.read }).await?;
-    while request.follow && !answer.is_closed() {
+    out.respond(LogsResponse { lines: Vec::new(), read: out.read }).await?;
+    while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
-        let is_last = !rationed(may_grow.clone()).await?;
+        let is_last = !spawn_limited(may_grow.clone()).await?;
         log = out.catch_up(log).await?;
         if is_last {
             break;
         }
-        tokio::time::sleep(FOLLOW_PAUSE).await;
+        tokio::time::sleep(FOLLOW_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Sends selected log entries to one client.
-struct Out<'a> {
-    answer: &'a Answer,
-    selection: Selection,
+struct LogSender<'a> {
+    responses: &'a ResponseSender,
+    selection: LogFilter,
     /// Position of the last entry read from the log, whether or not it was sent.
-    read: Option<LogPlace>,
+    read: Option<LogCursor>,
 }
 
-impl Out<'_> {
+impl LogSender<'_> {
     /// Reads the log to its current end and sends the selected entries.
-    async fn catch_up(&mut self, mut log: Log) -> Result<Log> {
+    async fn catch_up(&mut self, mut log: LogReader) -> Result<LogReader> {
         loop {
             let pieces;
-            (pieces, log) = rationed(move || log.read(BATCH_PIECES).map(|pieces| (pieces, log))).await??;
-            let is_end = pieces.len() < BATCH_PIECES;
+            (pieces, log) =
+                spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log))).await??;
+            let is_end = pieces.len() < MAX_BATCH_ENTRIES;
             self.read = pieces.last().map(|(place, _)| *place).or(self.read);
             let selected: Vec<_> =
                 pieces.into_iter().filter_map(|piece| self.selection.pass(piece)).collect();
             self.send(&selected).await?;
-            if is_end || self.answer.is_closed() {
+            if is_end || self.responses.is_closed() {
                 return Ok(log);
             }
         }
     }
 
-    async fn send(&self, pieces: &[Piece]) -> Result<()> {
-        for batch in pieces.chunks(BATCH_PIECES) {
+    async fn send(&self, pieces: &[LogEntry]) -> Result<()> {
+        for batch in pieces.chunks(MAX_BATCH_ENTRIES) {
             let lines = batch.iter().map(|(_, line)| line.clone()).collect();
-            self.say(LogsResponse { lines, read: batch.last().map(|(place, _)| *place) }).await?;
+            self.respond(LogsResponse { lines, read: batch.last().map(|(place, _)| *place) }).await?;
         }
         Ok(())
     }
 
-    async fn say(&self, response: LogsResponse) -> Result<()> {
-        self.answer.send(Ok(response)).await.ok().context("client disconnected")
+    async fn respond(&self, response: LogsResponse) -> Result<()> {
+        self.responses.send(Ok(response)).await.ok().context("client disconnected")
     }
 }
 
@@ -178,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_that_are_left_out_have_been_read() {
+    async fn skipped_lines_advance_read_position() {
         let request = LogsRequest::default();
         assert_eq!(sent(&request).await, ("1 2 3 4 5 6 7 8".into(), Some(8)));
         for (most, text) in [(0, ""), (2, "7 8"), (20, "1 2 3 4 5 6 7 8")] {
@@ -191,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_has_more_followers_than_the_agent_has_threads() {
+    async fn followers_can_outnumber_threads() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 0, 1..2);
         let follow = |_| {

@@ -2,14 +2,14 @@
 //! for the schedulers.
 
 use super::image::{CHUNK_BYTES, chunks_of};
-use super::{Agent, Answers, node, scheduler};
-use crate::images::{self, Progress, registry};
+use super::{AgentService, ResponseStream, require_node, require_scheduler};
+use crate::images::{self, ProgressTracker, registry};
 use crate::machine::Machine;
 use anyhow::{Result, ensure};
-use container_image::{Digest, Reference};
+use container_image::{Digest, ImageReference};
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
-use dray_proto::v1::image_news::News;
+use dray_proto::v1::image_event::Event;
 use dray_proto::v1::node_images_server::NodeImages;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -20,58 +20,62 @@ use tokio_util::io::ReaderStream;
 use tonic::{Code, Request, Response, Status};
 
 /// Interval between progress updates during a pull or push.
-const NEWS_PERIOD: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl NodeImages for Agent {
+impl NodeImages for AgentService {
     type FetchBlobStream = BoxStream<'static, Result<wire::ImageChunk, Status>>;
-    type PullStream = Answers<wire::ImageNews>;
-    type PushStream = Answers<wire::ImageNews>;
-    type ExportStream = Answers<wire::ImageChunk>;
+    type PullStream = ResponseStream<wire::ImageEvent>;
+    type PushStream = ResponseStream<wire::ImageEvent>;
+    type ExportStream = ResponseStream<wire::ImageChunk>;
 
-    async fn fetch_blob(&self, request: Request<wire::DigestRequest>) -> Answer<Self::FetchBlobStream> {
-        node(&request)?;
+    async fn fetch_blob(&self, request: Request<wire::DigestRequest>) -> RpcResult<Self::FetchBlobStream> {
+        require_node(&request)?;
         let digest: Digest = request.get_ref().digest.parse().map_err(refused)?;
         let file = tokio::fs::File::open(self.machine.images.blob_path(&digest)).await?;
         let chunks = ReaderStream::with_capacity(file, CHUNK_BYTES);
         Ok(Response::new(chunks.map(|data| Ok(wire::ImageChunk { data: data? })).boxed()))
     }
 
-    async fn pull(&self, request: Request<wire::PullOrder>) -> Answer<Self::PullStream> {
-        scheduler(&request)?;
+    async fn pull(&self, request: Request<wire::NodePullRequest>) -> RpcResult<Self::PullStream> {
+        require_scheduler(&request)?;
         let images = self.images.clone();
-        Ok(follow(|progress| async move { images::pull(&images, request.get_ref(), &progress).await }))
+        Ok(stream_progress(
+            |progress| async move { images::pull(&images, request.get_ref(), &progress).await },
+        ))
     }
 
-    async fn push(&self, request: Request<wire::PushOrder>) -> Answer<Self::PushStream> {
-        scheduler(&request)?;
+    async fn push(&self, request: Request<wire::NodePushRequest>) -> RpcResult<Self::PushStream> {
+        require_scheduler(&request)?;
         let machine = self.machine.clone();
-        Ok(follow(|progress| async move { registry::push(&machine, request.get_ref(), &progress).await }))
+        Ok(stream_progress(
+            |progress| async move { registry::push(&machine, request.get_ref(), &progress).await },
+        ))
     }
 
-    async fn search(&self, request: Request<wire::SearchOrder>) -> Answer<wire::SearchResponse> {
-        scheduler(&request)?;
+    async fn search(&self, request: Request<wire::NodeSearchRequest>) -> RpcResult<wire::SearchResponse> {
+        require_scheduler(&request)?;
         registry::search(request.get_ref()).await.map(Response::new).map_err(refused)
     }
 
-    async fn check(&self, request: Request<wire::Registry>) -> Answer<wire::LoginResponse> {
-        scheduler(&request)?;
+    async fn check(&self, request: Request<wire::Registry>) -> RpcResult<wire::LoginResponse> {
+        require_scheduler(&request)?;
         registry::check(request.get_ref()).await.map(Response::new).map_err(refused)
     }
 
-    async fn tag(&self, request: Request<wire::Image>) -> Answer<wire::Image> {
-        scheduler(&request)?;
+    async fn tag(&self, request: Request<wire::Image>) -> RpcResult<wire::Image> {
+        require_scheduler(&request)?;
         let image =
             self.machine.blocking(|machine| tag(machine, request.into_inner())).await.map_err(refused)?;
-        self.images.expected.expect(dray_model::image::pinned(&image.reference, &image.digest));
+        self.images.pending_imports.insert(dray_model::image::pinned(&image.reference, &image.digest));
         images::refresh(&self.images).await;
         Ok(Response::new(image))
     }
 
-    async fn inspect(&self, request: Request<wire::Image>) -> Answer<wire::ImageDocuments> {
-        scheduler(&request)?;
+    async fn inspect(&self, request: Request<wire::Image>) -> RpcResult<wire::ImageDocuments> {
+        require_scheduler(&request)?;
         self.machine
             .blocking(|machine| inspect(machine, request.into_inner()))
             .await
@@ -79,51 +83,57 @@ impl NodeImages for Agent {
             .map_err(refused)
     }
 
-    async fn export(&self, request: Request<wire::Image>) -> Answer<Self::ExportStream> {
-        scheduler(&request)?;
+    async fn export(&self, request: Request<wire::Image>) -> RpcResult<Self::ExportStream> {
+        require_scheduler(&request)?;
         let (store, wanted) = (self.machine.images.clone(), request.into_inner());
         Ok(Response::new(chunks_of(move |writer| {
             Ok(store.save(&store.image(&wanted.digest.parse()?)?, &wanted.reference.parse()?, writer)?)
         })))
     }
 
-    async fn progress(&self, request: Request<wire::DigestRequest>) -> Answer<wire::ImageProgress> {
-        scheduler(&request)?;
+    async fn progress(&self, request: Request<wire::DigestRequest>) -> RpcResult<wire::ImageProgress> {
+        require_scheduler(&request)?;
         Ok(Response::new(self.images.progress(&request.get_ref().digest.parse().map_err(refused)?)))
     }
 }
 
 fn tag(machine: &Machine, image: wire::Image) -> Result<wire::Image> {
-    let reference: Reference = image.reference.parse()?;
+    let reference: ImageReference = image.reference.parse()?;
     ensure!(reference.digest().is_none(), "image name {reference} must not contain a digest; use NAME:TAG");
-    ensure!(machine.images.name(&reference, &image.digest.parse()?)?, "the image was removed before it could be tagged");
+    ensure!(
+        machine.images.tag(&reference, &image.digest.parse()?)?,
+        "the image was removed before it could be tagged"
+    );
     Ok(image)
 }
 
 fn inspect(machine: &Machine, known: wire::Image) -> Result<wire::ImageDocuments> {
     let image = machine.images.image(&known.digest.parse()?)?;
     let read = |digest| std::fs::read(machine.images.blob_path(digest)).map(Into::into);
-    let (manifest, configuration) = (read(image.own_manifest())?, read(&image.config_blob.digest)?);
+    let (manifest, configuration) =
+        (read(image.platform_manifest_digest())?, read(&image.config_blob.digest)?);
     Ok(wire::ImageDocuments { image: Some(known), manifest, configuration })
 }
 
 /// Runs a pull or push and streams its progress. The operation is cancelled if the client disconnects.
-fn follow<F>(work: impl FnOnce(Progress) -> F) -> Response<Answers<wire::ImageNews>>
+fn stream_progress<F>(work: impl FnOnce(ProgressTracker) -> F) -> Response<ResponseStream<wire::ImageEvent>>
 where
     F: Future<Output = Result<wire::Image>> + Send + 'static,
 {
     let (answers, stream) = mpsc::channel(16);
-    let progress = Progress::default();
+    let progress = ProgressTracker::default();
     let mut work = Box::pin(work(progress.clone()));
     tokio::spawn(async move {
         loop {
-            let ended = tokio::time::timeout(NEWS_PERIOD, &mut work).await.ok();
+            let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await.ok();
             let is_last = ended.is_some();
-            let notes = progress.take_notes().into_iter().map(News::Note);
-            let end = ended.map(|ended| ended.map(News::Done).map_err(refused));
-            let all: Vec<_> = notes.chain([News::Progress(progress.now())]).map(Ok).chain(end).collect();
-            for news in all {
-                if answers.send(news.map(|news| wire::ImageNews { news: Some(news) })).await.is_err() {
+            let notes = progress.take_notes().into_iter().map(Event::Note);
+            let end = ended.map(|ended| ended.map(Event::Done).map_err(refused));
+            let all: Vec<_> =
+                notes.chain([Event::Progress(progress.snapshot())]).map(Ok).chain(end).collect();
+            for update in all {
+                if answers.send(update.map(|update| wire::ImageEvent { event: Some(update) })).await.is_err()
+                {
                     return;
                 }
             }

@@ -1,20 +1,20 @@
 //! Both sides of the compatibility check before a migration, in which the source asks the target whether it
 //! meets a task's requirements.
 
-use super::failed;
-use super::preflight::Look;
+use super::internal_error;
+use super::preflight::Inspection;
 use crate::machine::Machine;
-use crate::receive::{Lack, unmet};
+use crate::receive::{UnmetRequirement, check_requirements};
 use crate::send::choose_version;
-use agent_core::versions::Versions;
+use agent_core::versions::VersionRange;
 use anyhow::{Context as _, Result};
 use container_checkpoint::preflight::Blocker;
 use dray_model::NodeName;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::Peer;
-use dray_proto::v1::finding::Severity;
 use dray_proto::v1::peer_client::PeerClient;
-use dray_proto::v1::{Finding, OfferRequest, OfferResponse, TransferVersions};
+use dray_proto::v1::preflight_finding::Severity;
+use dray_proto::v1::{OfferRequest, OfferResponse, PreflightFinding, TransferVersions};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
@@ -25,25 +25,30 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Target side: reports the task's requirements that this node doesn't meet, and the supported transfer
 /// protocol versions.
-pub(super) async fn answer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
-    let unmet = machine.blocking(move |machine| unmet(machine, &request.needs)).await;
-    let (_, unmet) = unmet.map_err(|error| failed(&error))?;
-    let Versions { oldest, newest } = crate::transfer::versions();
+pub(super) async fn handle_offer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
+    let unmet = machine.blocking(move |machine| check_requirements(machine, &request.needs)).await;
+    let (_, unmet) = unmet.map_err(|error| internal_error(&error))?;
+    let VersionRange { oldest, newest } = crate::transfer::versions();
     let versions = Some(TransferVersions { oldest, newest });
     Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
 }
 
 /// Source side: asks the target which of the task's requirements it doesn't meet. An unreachable or
 /// incompatible target also yields a finding.
-pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, look: &Look) -> Vec<Finding> {
+pub(super) async fn query_target(
+    machine: &Machine,
+    target: &NodeName,
+    address: &str,
+    inspection: &Inspection,
+) -> Vec<PreflightFinding> {
     let asked = async {
-        let whom = Whom::Exactly(Peer::Node(target.clone()));
-        let channel = machine.credentials.channel_to(address, whom)?;
-        let request = OfferRequest { needs: serde_json::to_vec(&look.demand)?.into() };
+        let peer = ExpectedPeer::Exactly(Peer::Node(target.clone()));
+        let channel = machine.credentials.channel_to(address, peer)?;
+        let request = OfferRequest { needs: serde_json::to_vec(&inspection.demand)?.into() };
         let mut client = PeerClient::new(channel);
         let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
         Ok(answer
-            .map_err(|status| anyhow::anyhow!("{}", dray_proto::status::of_agent(&status)))?
+            .map_err(|status| anyhow::anyhow!("{}", dray_proto::status::agent_error_message(&status)))?
             .into_inner())
     };
     findings(asked.await, |offer| choose_version(&machine.config.name, target, offer))
@@ -54,17 +59,17 @@ pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, loo
 fn findings(
     answer: Result<OfferResponse>,
     choose: impl FnOnce(&OfferResponse) -> Result<u32>,
-) -> Vec<Finding> {
+) -> Vec<PreflightFinding> {
     match answer {
         Ok(answer) => {
-            let refused = choose(&answer).err().map(|error| Finding {
+            let refused = choose(&answer).err().map(|error| PreflightFinding {
                 severity: Severity::Blocker.into(),
                 check: "OlderAgent".into(),
                 message: format!("{error:#}"),
             });
             answer.findings.into_iter().chain(refused).collect()
         }
-        Err(error) => vec![Finding {
+        Err(error) => vec![PreflightFinding {
             severity: Severity::Warning.into(),
             check: "Target".into(),
             message: format!(
@@ -75,17 +80,21 @@ fn findings(
     }
 }
 
-fn lack(lack: &Lack) -> Finding {
+fn lack(lack: &UnmetRequirement) -> PreflightFinding {
     let message = lack.to_string();
     match lack {
-        Lack::Need(need) => Finding { message, ..blocker(need) },
-        Lack::Files { .. } => Finding { severity: Severity::Blocker.into(), check: "Room".into(), message },
+        UnmetRequirement::Blocker(need) => PreflightFinding { message, ..blocker(need) },
+        UnmetRequirement::WritableLayerTooLarge { .. } => PreflightFinding {
+            severity: Severity::Blocker.into(),
+            check: "InsufficientCapacity".into(),
+            message,
+        },
     }
 }
 
 /// Converts a migration blocker to a finding for the user.
-pub(super) fn blocker(blocker: &Blocker) -> Finding {
-    Finding {
+pub(super) fn blocker(blocker: &Blocker) -> PreflightFinding {
+    PreflightFinding {
         severity: Severity::Blocker.into(),
         check: format!("{blocker:?}").chars().take_while(|c| c.is_alphanumeric()).collect(),
         message: blocker.to_string(),
@@ -96,12 +105,13 @@ pub(super) fn blocker(blocker: &Blocker) -> Finding {
 mod tests {
     use super::*;
     use anyhow::anyhow;
-    use container_checkpoint::preflight::Resource;
+    use container_checkpoint::preflight::TargetResource;
 
     #[test]
-    fn what_the_target_lacks_is_in_the_way_and_silence_is_said() {
-        let lacks = blocker(&Blocker::Room { of: Resource::Disk, needed: 9, available: 7 });
-        assert_eq!((lacks.severity(), lacks.check.as_str()), (Severity::Blocker, "Room"));
+    fn unmet_needs_block_and_unreachable_target_warns() {
+        let lacks =
+            blocker(&Blocker::InsufficientCapacity { of: TargetResource::Disk, needed: 9, available: 7 });
+        assert_eq!((lacks.severity(), lacks.check.as_str()), (Severity::Blocker, "InsufficientCapacity"));
         assert!(lacks.message.starts_with("it needs 9 bytes of disk on the target, which has 7"));
         let offer = || Ok(OfferResponse { findings: vec![lacks.clone()], versions: None });
         assert_eq!(findings(offer(), |_| Ok(1)), std::slice::from_ref(&lacks));

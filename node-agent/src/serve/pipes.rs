@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use tokio::io::unix::AsyncFd;
 
 #[expect(deprecated, reason = "an OwnedFd keeps its descriptor open, and the replacement API is unsafe")]
-pub(super) fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub(super) fn async_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
 }
 

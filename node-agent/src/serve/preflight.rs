@@ -2,52 +2,55 @@
 //! changing anything.
 
 use super::{cost, offer};
-use crate::instance::Demand;
+use crate::instance::TaskDemand;
 use crate::machine::Machine;
-use crate::probe::Turns;
-use crate::send::{Source, Subject};
+use crate::probe::ProbeLocks;
+use crate::send::{DumpCandidate, MigrationSource};
 use anyhow::Result;
-use container_checkpoint::preflight::{Blocker, Report};
+use container_checkpoint::preflight::{Blocker, PreflightReport};
 use dray_model::NodeName;
 use dray_model::ids::{Epoch, InstanceId, TaskId};
-use dray_model::migration::Terms;
+use dray_model::migration::MigrationParams;
 use dray_model::spec::MigrationMode;
-use dray_proto::v1::finding::Severity;
-use dray_proto::v1::{Finding, PreflightRequest, PreflightResponse};
+use dray_proto::v1::preflight_finding::Severity;
+use dray_proto::v1::{PreflightFinding, PreflightRequest, PreflightResponse};
 use std::fmt::Display;
 use tonic::Status;
 
 /// The result of inspecting a task for migration.
-pub(super) struct Look {
-    report: Report,
+pub(super) struct Inspection {
+    report: PreflightReport,
     blockers: Vec<Blocker>,
-    pub(super) demand: Demand,
+    pub(super) demand: TaskDemand,
 }
 
 /// Inspects a task on this node for migration blockers, checks the target, and estimates the cost.
 pub(super) async fn preflight(
-    source: &Source,
-    turns: &Turns,
+    source: &MigrationSource,
+    probe_locks: &ProbeLocks,
     request: PreflightRequest,
 ) -> Result<PreflightResponse, Status> {
     let task: TaskId = request.task.parse().map_err(malformed)?;
     let target: NodeName = request.target.parse().map_err(malformed)?;
-    let terms = request.terms.ok_or_else(|| malformed("migration parameters are missing"))?;
-    let terms = Terms::try_from(terms).map_err(malformed)?;
+    let params = request.params.ok_or_else(|| malformed("migration parameters are missing"))?;
+    let params = MigrationParams::try_from(params).map_err(malformed)?;
     let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
-    let turn = turns.take(&id).await;
-    let look = machine.blocking(move |machine| look(machine, &id, terms)).await;
+    let turn = probe_locks.lock(&id).await;
+    let inspection = machine.blocking(move |machine| inspect(machine, &id, params)).await;
     drop(turn);
-    let look = look.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
-    let mut findings: Vec<Finding> = look.blockers.iter().map(offer::blocker).collect();
-    findings.extend(offer::ask(machine, &target, &request.target_address, &look).await);
-    findings.extend(terms.is_postcopy().then(|| risk(terms)));
-    let known = source.known(&task, &target);
+    let inspection = inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+    let mut findings: Vec<PreflightFinding> = inspection.blockers.iter().map(offer::blocker).collect();
+    findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
+    findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
+    let known = source.past_costs(&task, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
-    let estimate =
-        cost::estimate(&look.report, look.demand.needs.disk_bytes, &cost::Way { terms, known, node_limit });
+    let estimate = cost::estimate(
+        &inspection.report,
+        inspection.demand.needs.disk_bytes,
+        &cost::EstimateInputs { params, known, node_limit },
+    );
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }
 
@@ -55,22 +58,22 @@ fn malformed(what: impl Display) -> Status {
     Status::invalid_argument(what.to_string())
 }
 
-fn look(machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Look> {
-    let subject = Subject::find(machine, id)?;
-    let blockers = subject.blockers(machine, terms)?;
-    let demand = subject.demand(machine, id, terms)?;
-    Ok(Look { report: subject.report, blockers, demand })
+fn inspect(machine: &Machine, id: &InstanceId, params: MigrationParams) -> Result<Inspection> {
+    let subject = DumpCandidate::inspect(machine, id)?;
+    let blockers = subject.blockers(machine, params)?;
+    let demand = subject.requirements(machine, id, params)?;
+    Ok(Inspection { report: subject.report, blockers, demand })
 }
 
 /// Builds the warning that post-copy can lose the task's memory.
-fn risk(terms: Terms) -> Finding {
-    let when = match terms.mode {
+fn postcopy_warning(params: MigrationParams) -> PreflightFinding {
+    let when = match params.mode {
         MigrationMode::PostCopy => "",
         MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::StopCopy | MigrationMode::Never => {
             "if pre-copy doesn't converge in time, "
         }
     };
-    Finding {
+    PreflightFinding {
         severity: Severity::Warning.into(),
         check: "PostCopy".into(),
         message: format!(

@@ -9,7 +9,7 @@ static THREADS: Semaphore = Semaphore::const_new(64);
 
 /// Runs short blocking work under the thread limit. The work must not wait for a client or for a command to
 /// exit.
-pub(super) async fn rationed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+pub(super) async fn spawn_limited<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let permit = THREADS.acquire().await?;
     let done = tokio::task::spawn_blocking(move || {
         // The thread holds the permit, because it keeps running if the caller is cancelled.

@@ -4,10 +4,10 @@
 //! Archive contents have their own checksums (see [`container_checkpoint::files`]). This module only ensures
 //! that a broken stream is an error and is never mistaken for a short archive.
 
-use super::coding::unpack;
-use super::{CHUNK_BYTES, Item, Outbox};
-use agent_core::health::Record;
-use agent_core::several::Finished;
+use super::coding::decompress;
+use super::{CHUNK_BYTES, Outbox, OutboxItem};
+use agent_core::health::HealthRecord;
+use agent_core::multi_container::ExitedContainer;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use container_network::Flow;
@@ -20,43 +20,43 @@ use tokio::sync::mpsc;
 
 /// Task state that the target needs in addition to memory and files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Note {
+pub(crate) struct TaskMetadata {
     /// When the source froze the container, in Unix µs.
     pub(crate) frozen_us: u64,
     /// The main container's health probe state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) health: Option<Record>,
+    pub(crate) health: Option<HealthRecord>,
     /// The task's external connections, and the node that does NAT for each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flows: Vec<Flow>,
     /// Metadata of the secondary containers, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) companions: BTreeMap<String, CompanionNote>,
+    pub(crate) secondary_containers: BTreeMap<String, SidecarMetadata>,
 }
 
 /// State of a secondary container that the target needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct CompanionNote {
+pub(crate) struct SidecarMetadata {
     /// The container's health probe state.
-    pub(crate) health: Option<Record>,
+    pub(crate) health: Option<HealthRecord>,
     /// Set if the container has exited and the task runs on without it. Only its logs are sent in that case.
-    pub(crate) finished: Option<Finished>,
+    pub(crate) finished: Option<ExitedContainer>,
 }
 
 /// Checksums of file trees and volumes, by archive name.
 pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
 
 /// Name of the archive that holds the [`Note`]. It is the first archive sent after the task is frozen.
-pub(crate) const NOTE: &str = "note";
+pub(crate) const METADATA_ARCHIVE: &str = "note";
 
 /// Name of the archive that holds the CRIU images.
-pub(super) const CHECKPOINT: &str = "checkpoint";
+pub(super) const CHECKPOINT_ARCHIVE: &str = "checkpoint";
 
 /// Identifies an archive by the part of a container's state that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Archive {
     /// The [`Note`], as JSON.
-    Note,
+    Metadata,
     /// The [`TreeChecksums`], as JSON. Sent only with `verify: contents`.
     Checksums,
     /// The CRIU images.
@@ -72,22 +72,22 @@ pub(crate) enum Archive {
     /// The blocks of the task's volume with this name.
     Blocks(String),
     /// An archive of the named sidecar. All other archives belong to the main container or to the whole task.
-    Of(String, Box<Archive>),
+    Sidecar(String, Box<Archive>),
 }
 
 impl Archive {
     /// Scopes the archive to the named sidecar, or to the main container for `None`.
-    pub(crate) fn of(self, companion: Option<&str>) -> Archive {
-        match companion {
-            Some(name) => Archive::Of(name.into(), Box::new(self)),
+    pub(crate) fn for_container(self, sidecar: Option<&str>) -> Archive {
+        match sidecar {
+            Some(name) => Archive::Sidecar(name.into(), Box::new(self)),
             None => self,
         }
     }
 
     /// Splits the archive into its sidecar name, if any, and the unscoped archive. Inverse of
-    /// [`Archive::of`].
+    /// [`Archive::for_container`].
     pub(crate) fn split(&self) -> (Option<&str>, &Archive) {
-        if let Archive::Of(name, part) = self { (Some(name), part) } else { (None, self) }
+        if let Archive::Sidecar(name, part) = self { (Some(name), part) } else { (None, self) }
     }
 
     /// Returns the volume name or file path prefix to use in checksum mismatch errors.
@@ -96,7 +96,7 @@ impl Archive {
             Archive::Files => "file ".to_owned(),
             Archive::Tmpfs(path) => format!("file {}", path.display()),
             Archive::Blocks(name) => format!("volume {name}"),
-            Archive::Of(name, part) => format!("container {name}: {}", part.label()),
+            Archive::Sidecar(name, part) => format!("container {name}: {}", part.label()),
             other => other.to_string(),
         }
     }
@@ -115,14 +115,14 @@ impl Archive {
 impl fmt::Display for Archive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Archive::Note => f.write_str(NOTE),
+            Archive::Metadata => f.write_str(METADATA_ARCHIVE),
             Archive::Checksums => f.write_str("checksums"),
-            Archive::Checkpoint => f.write_str(CHECKPOINT),
+            Archive::Checkpoint => f.write_str(CHECKPOINT_ARCHIVE),
             Archive::Files => f.write_str("files"),
             Archive::Log => f.write_str("log"),
             Archive::PreviousLog => f.write_str("previous log"),
             Archive::Tmpfs(path) => write!(f, "tmpfs:{}", path.display()),
-            Archive::Of(name, part) => write!(f, "container:{name}:{part}"),
+            Archive::Sidecar(name, part) => write!(f, "container:{name}:{part}"),
             Archive::Blocks(name) => write!(f, "blocks:{name}"),
         }
     }
@@ -135,18 +135,20 @@ impl std::str::FromStr for Archive {
             Some(("tmpfs", path)) => Ok(Archive::Tmpfs(path.into())),
             Some(("blocks", name)) => Ok(Archive::Blocks(name.into())),
             Some(("container", rest)) => match rest.split_once(':') {
-                Some((companion, part)) if !part.starts_with("container:") => {
-                    Ok(part.parse::<Archive>()?.of(Some(companion)))
+                Some((sidecar, part)) if !part.starts_with("container:") => {
+                    Ok(part.parse::<Archive>()?.for_container(Some(sidecar)))
                 }
                 Some(_) | None => bail!("invalid container archive name {name:?}"),
             },
-            None if name == NOTE => Ok(Archive::Note),
-            None if name == CHECKPOINT => Ok(Archive::Checkpoint),
+            None if name == METADATA_ARCHIVE => Ok(Archive::Metadata),
+            None if name == CHECKPOINT_ARCHIVE => Ok(Archive::Checkpoint),
             None if name == "checksums" => Ok(Archive::Checksums),
             None if name == "files" => Ok(Archive::Files),
             None if name == "log" => Ok(Archive::Log),
             None if name == "previous log" => Ok(Archive::PreviousLog),
-            Some(_) | None => bail!("the source sent archive {name:?}, which this agent version does not support"),
+            Some(_) | None => {
+                bail!("the source sent archive {name:?}, which this agent version does not support")
+            }
         }
     }
 }
@@ -170,14 +172,14 @@ impl ArchiveWriter {
 
     fn send(&mut self, last: bool) -> Result<()> {
         let data = std::mem::take(&mut self.buffer).into();
-        self.outbox.put(Item::Chunk { archive: self.name.clone(), data, last })
+        self.outbox.put(OutboxItem::Chunk { archive: self.name.clone(), data, last })
     }
 }
 
 impl Write for ArchiveWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let room = CHUNK_BYTES - self.buffer.len();
-        let part = &bytes[..bytes.len().min(room)];
+        let free = CHUNK_BYTES - self.buffer.len();
+        let part = &bytes[..bytes.len().min(free)];
         self.buffer.extend_from_slice(part);
         if self.buffer.len() == CHUNK_BYTES {
             self.send(false).map_err(Error::other)?;
@@ -191,16 +193,16 @@ impl Write for ArchiveWriter {
     }
 }
 
-/// Reads one archive as its chunks arrive. Only [`Part::Done`] ends the archive; a stream that breaks earlier
+/// Reads one archive as its chunks arrive. Only [`ArchivePart::Done`] ends the archive; a stream that breaks earlier
 /// causes a read error.
-pub(crate) struct Reader {
-    chunks: mpsc::Receiver<Part>,
+pub(crate) struct ArchiveReader {
+    chunks: mpsc::Receiver<ArchivePart>,
     current: Bytes,
     done: bool,
 }
 
-/// Input to an archive's [`Reader`].
-pub(crate) enum Part {
+/// Input to an archive's [`ArchiveReader`].
+pub(crate) enum ArchivePart {
     /// A chunk of data, still encoded as received.
     Data {
         /// The `Coding` of the data, as its protobuf value.
@@ -211,20 +213,20 @@ pub(crate) enum Part {
     Done,
 }
 
-impl Reader {
-    pub(crate) fn new(chunks: mpsc::Receiver<Part>) -> Reader {
-        Reader { chunks, current: Bytes::new(), done: false }
+impl ArchiveReader {
+    pub(crate) fn new(chunks: mpsc::Receiver<ArchivePart>) -> ArchiveReader {
+        ArchiveReader { chunks, current: Bytes::new(), done: false }
     }
 }
 
-impl Read for Reader {
+impl Read for ArchiveReader {
     fn read(&mut self, to: &mut [u8]) -> std::io::Result<usize> {
         while self.current.is_empty() && !self.done {
             match self.chunks.blocking_recv() {
-                Some(Part::Data { coding, data }) => {
-                    self.current = unpack(coding, data, CHUNK_BYTES).map_err(Error::other)?;
+                Some(ArchivePart::Data { coding, data }) => {
+                    self.current = decompress(coding, data, CHUNK_BYTES).map_err(Error::other)?;
                 }
-                Some(Part::Done) => self.done = true,
+                Some(ArchivePart::Done) => self.done = true,
                 None => return Err(Error::other("the archive stream ended unexpectedly")),
             }
         }
@@ -239,23 +241,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_archives_survive_the_wire() {
+    fn archive_names_round_trip() {
         let tmpfs = Archive::Tmpfs("/dev/shm".into());
         let trees = [Archive::Files, Archive::Log, Archive::PreviousLog, Archive::Blocks("data".into())];
-        for archive in trees.into_iter().chain([Archive::Note, Archive::Checkpoint, tmpfs]) {
+        for archive in trees.into_iter().chain([Archive::Metadata, Archive::Checkpoint, tmpfs]) {
             assert_eq!(archive.to_string().parse::<Archive>().unwrap(), archive);
         }
         assert!("pages".parse::<Archive>().is_err());
     }
 
     #[test]
-    fn a_broken_stream_is_not_a_short_archive() {
+    fn truncated_stream_is_an_error() {
         let (to, from) = mpsc::channel(4);
-        to.blocking_send(Part::Data { coding: 0, data: Bytes::from_static(b"abc") }).ok().unwrap();
+        to.blocking_send(ArchivePart::Data { coding: 0, data: Bytes::from_static(b"abc") }).ok().unwrap();
         drop(to);
-        assert!(Reader::new(from).read_to_end(&mut Vec::new()).is_err());
+        assert!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).is_err());
         let (to, from) = mpsc::channel(4);
-        to.blocking_send(Part::Done).ok().unwrap();
-        assert_eq!(Reader::new(from).read_to_end(&mut Vec::new()).unwrap(), 0);
+        to.blocking_send(ArchivePart::Done).ok().unwrap();
+        assert_eq!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).unwrap(), 0);
     }
 }

@@ -4,7 +4,7 @@
 //! and the checksum must match both.
 
 use super::CHUNK_BYTES;
-use agent_core::compression::{Choice, Coding as How};
+use agent_core::compression::{AdaptiveCompression, ChunkEncoding};
 use bytes::Bytes;
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use dray_proto::v1::{Coding, MigratePages, PageRun};
@@ -15,7 +15,7 @@ const ADDRESS_MAX: u64 = 1 << 47;
 /// The fastest positive zstd compression level.
 const ZSTD_LEVEL: i32 = 1;
 /// Minimum data size for compression, in bytes.
-const PACKED_BYTES_MIN: usize = 4096;
+const COMPRESS_BYTES_MIN: usize = 4096;
 
 /// A set of memory pages of one process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,52 +40,45 @@ pub(crate) enum CodingError {
     },
     /// The message has more pages than the protocol allows.
     #[error("page message of {bytes} bytes is too large")]
-    TooLarge {
-        bytes: u64,
-    },
+    TooLarge { bytes: u64 },
     /// The data length doesn't match the page runs.
     #[error("page data length mismatch: got {got} bytes, expected {wanted}")]
-    Length {
-        got: usize,
-        wanted: u64,
-    },
+    Length { got: usize, wanted: u64 },
     #[error("unsupported page encoding ({0})")]
     Unknown(i32),
     #[error("failed to decompress pages")]
     Decompress(#[source] std::io::Error),
     /// The data or the runs were corrupted in transit.
     #[error("checksum mismatch in pages of process {process}")]
-    Checksum {
-        process: u32,
-    },
+    Checksum { process: u32 },
 }
 
 /// Encodes pages as a message, compressing the data if that speeds up the transfer.
-pub(crate) fn encode(pages: Pages, choice: &mut Choice) -> MigratePages {
+pub(crate) fn encode(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePages {
     let runs = runs(&pages.ranges);
     let checksum = checksum(pages.process, &runs, &pages.data);
-    let (coding, data) = pack(pages.data, choice);
+    let (coding, data) = maybe_compress(pages.data, choice);
     MigratePages { process: pages.process, runs, data, coding: coding.into(), checksum }
 }
 
 /// Compresses data if that speeds up the transfer. Short data is left uncompressed, because it would be a
 /// poor sample of compression performance.
-pub(super) fn pack(data: Bytes, choice: &mut Choice) -> (Coding, Bytes) {
-    if data.len() < PACKED_BYTES_MIN {
+pub(super) fn maybe_compress(data: Bytes, choice: &mut AdaptiveCompression) -> (Coding, Bytes) {
+    if data.len() < COMPRESS_BYTES_MIN {
         return (Coding::Raw, data);
     }
     let packed = match choice.choose() {
-        How::Raw => None,
-        How::Compressed => compress(&data, choice),
+        ChunkEncoding::Raw => None,
+        ChunkEncoding::Compressed => compress(&data, choice),
     };
     packed.map_or((Coding::Raw, data), |packed| (Coding::Zstd, packed))
 }
 
 /// Compresses data. Returns `None` if the result is not smaller.
-fn compress(data: &Bytes, choice: &mut Choice) -> Option<Bytes> {
-    let began = Instant::now();
+fn compress(data: &Bytes, choice: &mut AdaptiveCompression) -> Option<Bytes> {
+    let started = Instant::now();
     let packed = zstd::bulk::compress(data, ZSTD_LEVEL).ok()?;
-    choice.compressed(data.len() as u64, packed.len() as u64, began.elapsed());
+    choice.record_compressed(data.len() as u64, packed.len() as u64, started.elapsed());
     (packed.len() < data.len()).then(|| packed.into())
 }
 
@@ -95,7 +88,7 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     let wanted = ranges.bytes();
     let limit = usize::try_from(wanted).ok().filter(|bytes| *bytes <= CHUNK_BYTES);
     let limit = limit.ok_or(CodingError::TooLarge { bytes: wanted })?;
-    let data = unpack(message.coding, message.data, limit)?;
+    let data = decompress(message.coding, message.data, limit)?;
     if data.len() != limit {
         return Err(CodingError::Length { got: data.len(), wanted });
     }
@@ -105,8 +98,8 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     Ok(Pages { process: message.process, ranges, data })
 }
 
-/// Reverses [`pack`]. Fails if the decompressed data exceeds `most` bytes.
-pub(super) fn unpack(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
+/// Reverses [`maybe_compress`]. Fails if the decompressed data exceeds `most` bytes.
+pub(super) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
     match Coding::try_from(coding) {
         Ok(Coding::Raw) => Ok(data),
         Ok(Coding::Zstd) => Ok(zstd::bulk::decompress(&data, most).map_err(CodingError::Decompress)?.into()),
@@ -169,17 +162,17 @@ mod tests {
     }
 
     /// Returns the compression policy for a link so slow that everything is compressed.
-    fn slow() -> Choice {
-        let mut choice = Choice::default();
-        choice.sent(1000, Duration::from_secs(1));
+    fn slow() -> AdaptiveCompression {
+        let mut choice = AdaptiveCompression::default();
+        choice.record_sent(1000, Duration::from_secs(1));
         choice
     }
 
     #[test]
-    fn pages_survive_either_coding() {
+    fn pages_round_trip_in_both_codings() {
         let noise = |i: usize| (i.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0];
         for (pages, mut choice, coding) in [
-            (sample(|_| 1), Choice::default(), Coding::Raw),
+            (sample(|_| 1), AdaptiveCompression::default(), Coding::Raw),
             (sample(|_| 1), slow(), Coding::Zstd),
             (sample(noise), slow(), Coding::Zstd),
         ] {
@@ -190,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_shrink_is_sent_as_it_is() {
+    fn incompressible_data_is_sent_raw() {
         let mut state = 1_u64;
         let noise: Vec<u8> = std::iter::repeat_with(|| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -202,15 +195,15 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(spoil: impl FnOnce(&mut MigratePages), says: &str) {
-        let mut message = encode(sample(|i| i.to_le_bytes()[0]), &mut Choice::default());
-        spoil(&mut message);
+    fn check(corrupt: impl FnOnce(&mut MigratePages), expected: &str) {
+        let mut message = encode(sample(|i| i.to_le_bytes()[0]), &mut AdaptiveCompression::default());
+        corrupt(&mut message);
         let error = decode(message).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 
     #[test]
-    fn what_is_damaged_or_forged_is_refused() {
+    fn corrupt_or_forged_message_is_rejected() {
         check(|m| m.data = m.data.slice(1..), "got 12287 bytes, expected 12288");
         check(|m| m.data = m.data.iter().map(|byte| byte ^ 4).collect::<Vec<_>>().into(), "checksum");
         check(|m| m.runs[0].first = 9, "checksum");
@@ -225,15 +218,15 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_not_unpacked() {
-        let mut message = encode(sample(|_| 1), &mut Choice::default());
+    fn decompression_bomb_is_rejected() {
+        let mut message = encode(sample(|_| 1), &mut AdaptiveCompression::default());
         message.data = zstd::bulk::compress(&vec![0; 64 << 20], 1).unwrap().into();
         message.coding = Coding::Zstd.into();
         assert!(decode(message).is_err());
     }
 
     #[test]
-    fn runs_and_ranges_are_the_same() {
+    fn page_runs_round_trip() {
         let some: Ranges = [Span::new(0x1000, 0x2000), Span::new(0x4000, 0x1_0000)].into_iter().collect();
         assert_eq!(ranges(&runs(&some)).unwrap(), some);
         // More pages than fit in one run's count.

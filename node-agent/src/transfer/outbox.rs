@@ -2,13 +2,13 @@
 
 use super::archive::Archive;
 use super::coding::{self, Pages};
-use super::{ArchiveWriter, MESSAGES, QUEUE_ITEMS};
-use agent_core::compression::Choice;
-use agent_core::pace::Pace;
+use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, STREAM_QUEUE_CAPACITY};
+use agent_core::compression::AdaptiveCompression;
+use agent_core::rate_limit::RateLimiter;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use container_checkpoint::Ranges;
-use dray_model::migration::Bytes as SentBytes;
+use dray_model::migration::TransferBytes as SentBytes;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{
     MigrateCarried, MigrateChunk, MigrateDrop, MigrateEnd, MigrateForget, MigrateFreezing, MigrateMissing,
@@ -28,20 +28,37 @@ const SAMPLE_BYTES: u64 = 4 << 20;
 
 /// An item queued for the target.
 #[derive(Debug)]
-pub(crate) enum Item {
+pub(crate) enum OutboxItem {
     Pages(Pages),
     /// Pages that the process no longer has.
-    Drop { process: u32, ranges: Ranges },
+    Drop {
+        process: u32,
+        ranges: Ranges,
+    },
     /// Mappings whose pages are sent through the outbox and excluded from the CRIU images.
-    Carried { process: u32, ranges: Ranges },
+    Carried {
+        process: u32,
+        ranges: Ranges,
+    },
     /// Pages that the target fetches by post-copy after the task resumes.
-    Missing { process: u32, ranges: Ranges },
+    Missing {
+        process: u32,
+        ranges: Ranges,
+    },
     /// A process that has exited or called `exec`, so all of its earlier pages are obsolete.
-    Forget { process: u32 },
+    Forget {
+        process: u32,
+    },
     /// A chunk of an archive. `last` marks the final chunk.
-    Chunk { archive: String, data: Bytes, last: bool },
+    Chunk {
+        archive: String,
+        data: Bytes,
+        last: bool,
+    },
     /// The end of a pre-copy round. The target acknowledges it after storing all earlier items.
-    Round { number: u32 },
+    Round {
+        number: u32,
+    },
     /// The task is about to be frozen.
     Freezing,
     /// The end of the transfer. Nothing may follow.
@@ -50,20 +67,20 @@ pub(crate) enum Item {
     Failure(String),
 }
 
-impl Item {
+impl OutboxItem {
     /// Returns the item's uncompressed payload size in bytes.
     fn content_bytes(&self) -> u64 {
         match self {
-            Item::Pages(pages) => pages.data.len() as u64,
-            Item::Chunk { data, .. } => data.len() as u64,
-            Item::Drop { .. }
-            | Item::Carried { .. }
-            | Item::Missing { .. }
-            | Item::Forget { .. }
-            | Item::Round { .. }
-            | Item::Freezing
-            | Item::End
-            | Item::Failure(_) => 0,
+            OutboxItem::Pages(pages) => pages.data.len() as u64,
+            OutboxItem::Chunk { data, .. } => data.len() as u64,
+            OutboxItem::Drop { .. }
+            | OutboxItem::Carried { .. }
+            | OutboxItem::Missing { .. }
+            | OutboxItem::Forget { .. }
+            | OutboxItem::Round { .. }
+            | OutboxItem::Freezing
+            | OutboxItem::End
+            | OutboxItem::Failure(_) => 0,
         }
     }
 }
@@ -71,9 +88,9 @@ impl Item {
 /// Queues items for the target from multiple threads. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
-    items: mpsc::Sender<Item>,
+    items: mpsc::Sender<OutboxItem>,
     /// Queues of the parallel memory streams, which carry only pages.
-    lanes: Arc<Mutex<Vec<mpsc::Sender<Item>>>>,
+    memory_streams: Arc<Mutex<Vec<mpsc::Sender<OutboxItem>>>>,
     /// Whether all pages must use the main connection until the round ends, because a process has exited or
     /// been replaced.
     in_order: Arc<AtomicBool>,
@@ -101,28 +118,28 @@ impl Outbox {
         pacer: Pacer,
         cancel: &CancellationToken,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
-        Self::coded(first, pacer, cancel, Choice::default())
+        Self::with_compression(first, pacer, cancel, AdaptiveCompression::default())
     }
 
     /// Creates an outbox for messages that stay on this node, without compression or rate limiting.
-    pub(crate) fn here(
+    pub(crate) fn local(
         first: MigrateRequest,
         cancel: &CancellationToken,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
-        Self::coded(first, Pacer::of_node(None), cancel, Choice::never())
+        Self::with_compression(first, Pacer::for_node(None), cancel, AdaptiveCompression::disabled())
     }
 
-    fn coded(
+    fn with_compression(
         first: MigrateRequest,
         pacer: Pacer,
         cancel: &CancellationToken,
-        choice: Choice,
+        choice: AdaptiveCompression,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
         let sent = Arc::new(Counters::default());
-        let (items, stream) = encoded(first, sent.clone(), pacer.clone(), choice);
+        let (items, stream) = spawn_encoder(first, sent.clone(), pacer.clone(), choice);
         let outbox = Outbox {
             items,
-            lanes: Arc::default(),
+            memory_streams: Arc::default(),
             in_order: Arc::default(),
             sent,
             pacer,
@@ -133,22 +150,22 @@ impl Outbox {
     }
 
     /// Creates the queue and message stream for a parallel memory stream. It stays unused until
-    /// [`Outbox::add_lane`] is called.
-    pub(crate) fn lane(
+    /// [`Outbox::add_memory_stream`] is called.
+    pub(crate) fn new_memory_stream(
         &self,
         first: MigrateRequest,
-    ) -> (mpsc::Sender<Item>, impl Stream<Item = MigrateRequest> + use<>) {
-        encoded(first, self.sent.clone(), self.pacer.clone(), Choice::default())
+    ) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
+        spawn_encoder(first, self.sent.clone(), self.pacer.clone(), AdaptiveCompression::default())
     }
 
     /// Starts sending pages over an additional memory stream.
-    pub(crate) fn add_lane(&self, lane: mpsc::Sender<Item>) {
-        self.lock().push(lane);
+    pub(crate) fn add_memory_stream(&self, stream: mpsc::Sender<OutboxItem>) {
+        self.lock().push(stream);
     }
 
     /// Routes all items over the main connection again. The caller must first wait until the target has
     /// stored everything sent on the parallel streams.
-    pub(crate) fn close_lanes(&self) {
+    pub(crate) fn close_memory_streams(&self) {
         self.lock().clear();
     }
 
@@ -157,33 +174,33 @@ impl Outbox {
         self.in_order.store(false, Ordering::Relaxed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<Item>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<OutboxItem>>> {
+        self.memory_streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Picks the connection for an item. Pages go to the queue with the most free capacity. Their order
     /// doesn't matter, because within a round no page is sent twice, or both dropped and sent. All other
     /// items use the main connection.
-    fn way(&self, item: &Item) -> mpsc::Sender<Item> {
+    fn queue_for(&self, item: &OutboxItem) -> mpsc::Sender<OutboxItem> {
         match item {
-            Item::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
-                let lanes = self.lock();
-                let all = std::iter::once(&self.items).chain(lanes.iter());
+            OutboxItem::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
+                let streams = self.lock();
+                let all = std::iter::once(&self.items).chain(streams.iter());
                 all.max_by_key(|way| way.capacity()).unwrap_or(&self.items).clone()
             }
-            Item::Forget { .. } => {
+            OutboxItem::Forget { .. } => {
                 self.in_order.store(true, Ordering::Relaxed);
                 self.items.clone()
             }
-            Item::Pages(_)
-            | Item::Drop { .. }
-            | Item::Carried { .. }
-            | Item::Missing { .. }
-            | Item::Chunk { .. }
-            | Item::Round { .. }
-            | Item::Freezing
-            | Item::End
-            | Item::Failure(_) => self.items.clone(),
+            OutboxItem::Pages(_)
+            | OutboxItem::Drop { .. }
+            | OutboxItem::Carried { .. }
+            | OutboxItem::Missing { .. }
+            | OutboxItem::Chunk { .. }
+            | OutboxItem::Round { .. }
+            | OutboxItem::Freezing
+            | OutboxItem::End
+            | OutboxItem::Failure(_) => self.items.clone(),
         }
     }
 
@@ -203,17 +220,17 @@ impl Outbox {
     }
 
     /// Queues an item, blocking the thread while the queue is full.
-    pub(crate) fn put(&self, item: Item) -> Result<()> {
-        self.runtime.block_on(self.announce(item))
+    pub(crate) fn put(&self, item: OutboxItem) -> Result<()> {
+        self.runtime.block_on(self.put_async(item))
     }
 
     /// Queues an item, waiting asynchronously while the queue is full.
-    pub(crate) async fn announce(&self, item: Item) -> Result<()> {
-        let way = self.way(&item);
+    pub(crate) async fn put_async(&self, item: OutboxItem) -> Result<()> {
+        let queue = self.queue_for(&item);
         tokio::select! {
             // Cancel-safe: the item is not needed after a cancellation.
             () = self.cancel.cancelled() => bail!("transfer canceled"),
-            sent = way.send(item) => sent.ok().context("the target closed the stream"),
+            sent = queue.send(item) => sent.ok().context("the target closed the stream"),
         }
     }
 
@@ -225,7 +242,7 @@ impl Outbox {
     /// Sends the reason for a failed transfer to the target.
     pub(crate) async fn fail(&self, reason: String) {
         // The send fails only if the target has disconnected.
-        let _ = self.items.send(Item::Failure(reason)).await;
+        let _ = self.items.send(OutboxItem::Failure(reason)).await;
     }
 
     /// Starts an archive with the given name and returns its writer.
@@ -236,17 +253,18 @@ impl Outbox {
 
 /// Spawns an encoder, and returns its input queue and its message stream, which starts with `first`. Later
 /// messages are rate-limited by `pacer` and counted in `sent`.
-fn encoded(
+fn spawn_encoder(
     first: MigrateRequest,
     sent: Arc<Counters>,
     pacer: Pacer,
-    choice: Choice,
-) -> (mpsc::Sender<Item>, impl Stream<Item = MigrateRequest> + use<>) {
-    let (items, queue) = mpsc::channel(QUEUE_ITEMS);
-    let (messages, stream) = mpsc::channel(MESSAGES);
+    choice: AdaptiveCompression,
+) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
+    let (items, queue) = mpsc::channel(ENCODER_QUEUE_CAPACITY);
+    let (messages, stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let (memory, archives) = (choice.clone(), choice);
     let counters = sent.clone();
-    let encoder = Encoder { messages, counters, bytes: 0, memory, archives, window: Window::begin() };
+    let encoder =
+        Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
     tokio::task::spawn_blocking(move || encoder.run(queue));
     let paced = ReceiverStream::new(stream).then(move |message: MigrateRequest| {
         let wait = pacer.take(payload(&message));
@@ -266,9 +284,9 @@ impl Counters {
     fn count(&self, message: &MigrateRequest) {
         let Some((kind, bytes)) = content(message) else { return };
         let counter = match kind {
-            Kind::Memory => &self.memory,
-            Kind::Files => &self.files,
-            Kind::Checkpoint => &self.checkpoint,
+            PayloadKind::Memory => &self.memory,
+            PayloadKind::Files => &self.files,
+            PayloadKind::Checkpoint => &self.checkpoint,
         };
         counter.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -279,13 +297,13 @@ struct Encoder {
     messages: mpsc::Sender<MigrateRequest>,
     counters: Arc<Counters>,
     bytes: u64,
-    memory: Choice,
-    archives: Choice,
-    window: Window,
+    memory: AdaptiveCompression,
+    archives: AdaptiveCompression,
+    window: BandwidthWindow,
 }
 
 impl Encoder {
-    fn run(mut self, mut queue: mpsc::Receiver<Item>) {
+    fn run(mut self, mut queue: mpsc::Receiver<OutboxItem>) {
         while let Some(item) = queue.blocking_recv() {
             let message = self.encode(item);
             if self.send(message).is_err() {
@@ -294,28 +312,28 @@ impl Encoder {
         }
     }
 
-    fn encode(&mut self, item: Item) -> MigrateRequest {
+    fn encode(&mut self, item: OutboxItem) -> MigrateRequest {
         self.counters.content.fetch_add(item.content_bytes(), Ordering::Relaxed);
         let message = match item {
-            Item::Pages(pages) => Message::Pages(coding::encode(pages, &mut self.memory)),
-            Item::Drop { process, ranges } => {
+            OutboxItem::Pages(pages) => Message::Pages(coding::encode(pages, &mut self.memory)),
+            OutboxItem::Drop { process, ranges } => {
                 Message::Drop(MigrateDrop { process, runs: coding::runs(&ranges) })
             }
-            Item::Carried { process, ranges } => {
+            OutboxItem::Carried { process, ranges } => {
                 Message::Carried(MigrateCarried { process, runs: coding::runs(&ranges) })
             }
-            Item::Missing { process, ranges } => {
+            OutboxItem::Missing { process, ranges } => {
                 Message::Missing(MigrateMissing { process, runs: coding::runs(&ranges) })
             }
-            Item::Forget { process } => Message::Forget(MigrateForget { process }),
-            Item::Chunk { archive, data, last } => {
-                let (coding, data) = coding::pack(data, &mut self.archives);
+            OutboxItem::Forget { process } => Message::Forget(MigrateForget { process }),
+            OutboxItem::Chunk { archive, data, last } => {
+                let (coding, data) = coding::maybe_compress(data, &mut self.archives);
                 Message::Chunk(MigrateChunk { archive, data, last, coding: coding.into() })
             }
-            Item::Round { number } => Message::Round(MigrateRound { number }),
-            Item::Freezing => Message::Freezing(MigrateFreezing {}),
-            Item::End => Message::End(MigrateEnd { bytes: self.bytes }),
-            Item::Failure(reason) => Message::Failure(reason),
+            OutboxItem::Round { number } => Message::Round(MigrateRound { number }),
+            OutboxItem::Freezing => Message::Freezing(MigrateFreezing {}),
+            OutboxItem::End => Message::End(MigrateEnd { bytes: self.bytes }),
+            OutboxItem::Failure(reason) => Message::Failure(reason),
         };
         let message = MigrateRequest { message: Some(message) };
         self.bytes += payload(&message);
@@ -331,23 +349,23 @@ impl Encoder {
         self.messages.blocking_send(message)?;
         let waited = if is_full { waited.elapsed() } else { Duration::ZERO };
         if let Some((bytes, took)) = self.window.add(bytes, waited) {
-            self.memory.sent(bytes, took);
-            self.archives.sent(bytes, took);
+            self.memory.record_sent(bytes, took);
+            self.archives.record_sent(bytes, took);
         }
         Ok(())
     }
 }
 
 /// Measures the bandwidth of the link.
-struct Window {
+struct BandwidthWindow {
     began: Instant,
     bytes: u64,
     waited: Duration,
 }
 
-impl Window {
-    fn begin() -> Window {
-        Window { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
+impl BandwidthWindow {
+    fn start() -> BandwidthWindow {
+        BandwidthWindow { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
     }
 
     /// Records a message. Once the sample is large enough, returns its bytes and duration. Returns `None` if
@@ -360,14 +378,14 @@ impl Window {
             return None;
         }
         let (bytes, waited, took) = (self.bytes, self.waited, self.began.elapsed());
-        *self = Window::begin();
+        *self = BandwidthWindow::start();
         (waited > took / 2).then_some((bytes, took))
     }
 }
 
 /// The type of a message's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PayloadKind {
     Memory,
     Files,
     Checkpoint,
@@ -379,13 +397,13 @@ pub(crate) fn payload(message: &MigrateRequest) -> u64 {
     content(message).map_or(0, |(_, bytes)| bytes)
 }
 
-fn content(message: &MigrateRequest) -> Option<(Kind, u64)> {
+fn content(message: &MigrateRequest) -> Option<(PayloadKind, u64)> {
     match message.message.as_ref()? {
-        Message::Pages(pages) => Some((Kind::Memory, pages.data.len() as u64)),
+        Message::Pages(pages) => Some((PayloadKind::Memory, pages.data.len() as u64)),
         Message::Chunk(chunk) => {
             let is_checkpoint =
                 chunk.archive.parse().is_ok_and(|archive: Archive| *archive.split().1 == Archive::Checkpoint);
-            let kind = if is_checkpoint { Kind::Checkpoint } else { Kind::Files };
+            let kind = if is_checkpoint { PayloadKind::Checkpoint } else { PayloadKind::Files };
             Some((kind, chunk.data.len() as u64))
         }
         Message::Start(_)
@@ -403,22 +421,22 @@ fn content(message: &MigrateRequest) -> Option<(Kind, u64)> {
 /// Rate limiter for one stream. Applies a per-stream limit and a limit shared by all streams of the node.
 #[derive(Debug, Clone)]
 pub(crate) struct Pacer {
-    own: Arc<Mutex<Pace>>,
-    node: Arc<Mutex<Pace>>,
+    own: Arc<Mutex<RateLimiter>>,
+    node: Arc<Mutex<RateLimiter>>,
     lifted: Arc<AtomicBool>,
     epoch: Instant,
 }
 
 impl Pacer {
     /// Creates the node-wide pacer, with a limit in bytes per second.
-    pub(crate) fn of_node(limit: Option<u64>) -> Pacer {
-        let pace = |limit| Arc::new(Mutex::new(Pace::new(limit)));
+    pub(crate) fn for_node(limit: Option<u64>) -> Pacer {
+        let pace = |limit| Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own: pace(None), node: pace(limit), lifted: Arc::default(), epoch: Instant::now() }
     }
 
     /// Derives a pacer for one stream, which shares the node's limit and adds its own, in bytes per second.
     pub(crate) fn limited(&self, limit: Option<u64>) -> Pacer {
-        let own = Arc::new(Mutex::new(Pace::new(limit)));
+        let own = Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own, lifted: Arc::default(), ..self.clone() }
     }
 
@@ -428,8 +446,9 @@ impl Pacer {
             return Duration::ZERO;
         }
         let now_us = u64::try_from(self.epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let take =
-            |pace: &Mutex<Pace>| pace.lock().unwrap_or_else(PoisonError::into_inner).take(bytes, now_us);
+        let take = |pace: &Mutex<RateLimiter>| {
+            pace.lock().unwrap_or_else(PoisonError::into_inner).take(bytes, now_us)
+        };
         Duration::from_micros(take(&self.own).max(take(&self.node)))
     }
 }
@@ -437,13 +456,13 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transfer::{CHUNK_BYTES, Part, Reader};
+    use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
     use std::io::{Read, Write};
 
     #[tokio::test]
-    async fn archives_are_cut_into_chunks_and_counted() {
+    async fn archives_are_chunked_and_counted() {
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, stream) = Outbox::new(first.clone(), Pacer::of_node(None), &CancellationToken::new());
+        let (outbox, stream) = Outbox::new(first.clone(), Pacer::for_node(None), &CancellationToken::new());
         let counted = outbox.clone();
         let producer = tokio::task::spawn_blocking(move || {
             for (name, count) in [("a", CHUNK_BYTES + 5), ("b", 3), ("c", 0)] {
@@ -451,11 +470,11 @@ mod tests {
                 archive.write_all(&vec![7; count]).unwrap();
                 archive.finish().unwrap();
             }
-            outbox.put(Item::End).unwrap();
+            outbox.put(OutboxItem::End).unwrap();
         });
         let messages: Vec<_> = stream.take(6).collect().await;
         producer.await.unwrap();
-        let says: Vec<_> = messages[1..5]
+        let chunks: Vec<_> = messages[1..5]
             .iter()
             .map(|request| match &request.message {
                 Some(Message::Chunk(chunk)) => (chunk.archive.as_str(), chunk.data.len(), chunk.last),
@@ -463,7 +482,7 @@ mod tests {
             })
             .collect();
         assert_eq!(messages[0], first);
-        assert_eq!(says, [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]);
+        assert_eq!(chunks, [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]);
         let end = Some(Message::End(MigrateEnd { bytes: CHUNK_BYTES as u64 + 8 }));
         assert_eq!(messages[5].message, end);
         assert_eq!(counted.sent().total(), CHUNK_BYTES as u64 + 8);
@@ -471,65 +490,68 @@ mod tests {
 
     /// The target's reader recovers the data that the source compressed.
     #[tokio::test]
-    async fn over_a_slow_link_archives_are_compressed() {
-        let (messages, mut stream) = mpsc::channel(MESSAGES);
-        let slow = Choice::of_link(Some(1000));
+    async fn slow_link_compresses_archives() {
+        let (messages, mut stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
+        let slow = AdaptiveCompression::with_link_rate(Some(1000));
         let (memory, archives) = (slow.clone(), slow);
         let counters = Arc::new(Counters::default());
-        let mut encoder = Encoder { messages, counters, bytes: 0, memory, archives, window: Window::begin() };
+        let mut encoder =
+            Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
         let files: Bytes = b"something that is written often ".repeat(CHUNK_BYTES / 32).into();
-        let item = Item::Chunk { archive: "files".into(), data: files.clone(), last: true };
+        let item = OutboxItem::Chunk { archive: "files".into(), data: files.clone(), last: true };
         let message = encoder.encode(item);
         assert!(encoder.bytes == payload(&message) && encoder.bytes < CHUNK_BYTES as u64 / 10);
         assert_eq!(encoder.counters.content.load(Ordering::Relaxed), files.len() as u64);
         encoder.messages.send(message).await.unwrap();
-        let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else { panic!("expected a chunk") };
+        let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else {
+            panic!("expected a chunk")
+        };
         let (to, from) = mpsc::channel(2);
-        to.send(Part::Data { coding: chunk.coding, data: chunk.data }).await.ok().unwrap();
-        to.send(Part::Done).await.ok().unwrap();
+        to.send(ArchivePart::Data { coding: chunk.coding, data: chunk.data }).await.ok().unwrap();
+        to.send(ArchivePart::Done).await.ok().unwrap();
         let read = move || {
             let mut read = Vec::new();
-            Reader::new(from).read_to_end(&mut read).map(|_| read)
+            ArchiveReader::new(from).read_to_end(&mut read).map(|_| read)
         };
         assert!(tokio::task::spawn_blocking(read).await.unwrap().unwrap() == files);
     }
 
-    fn pages(process: u32) -> Item {
-        Item::Pages(Pages { process, ranges: Ranges::new(), data: Bytes::new() })
+    fn pages(process: u32) -> OutboxItem {
+        OutboxItem::Pages(Pages { process, ranges: Ranges::new(), data: Bytes::new() })
     }
 
     #[tokio::test]
-    async fn memory_takes_any_way_unless_a_process_has_become_another() {
+    async fn pages_use_any_stream_except_after_forget() {
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, _main) = Outbox::new(first.clone(), Pacer::of_node(None), &CancellationToken::new());
-        let (lane, _messages) = mpsc::channel(QUEUE_ITEMS + 1);
-        outbox.add_lane(lane.clone());
-        let takes_lane = |item: &Item| outbox.way(item).same_channel(&lane);
-        assert!(takes_lane(&pages(1)), "pages should use the queue with the most capacity");
-        assert!(!takes_lane(&Item::Drop { process: 1, ranges: Ranges::new() }));
-        assert!(!takes_lane(&Item::Forget { process: 1 }));
-        assert!(!takes_lane(&pages(1)), "pages must stay ordered after the process's Forget message");
+        let (outbox, _main) = Outbox::new(first.clone(), Pacer::for_node(None), &CancellationToken::new());
+        let (parallel, _messages) = mpsc::channel(ENCODER_QUEUE_CAPACITY + 1);
+        outbox.add_memory_stream(parallel.clone());
+        let uses_parallel = |item: &OutboxItem| outbox.queue_for(item).same_channel(&parallel);
+        assert!(uses_parallel(&pages(1)), "pages should use the queue with the most capacity");
+        assert!(!uses_parallel(&OutboxItem::Drop { process: 1, ranges: Ranges::new() }));
+        assert!(!uses_parallel(&OutboxItem::Forget { process: 1 }));
+        assert!(!uses_parallel(&pages(1)), "pages must stay ordered after the process's Forget message");
         outbox.begin_round();
-        assert!(takes_lane(&pages(1)));
-        outbox.close_lanes();
-        assert!(!takes_lane(&pages(1)));
+        assert!(uses_parallel(&pages(1)));
+        outbox.close_memory_streams();
+        assert!(!uses_parallel(&pages(1)));
     }
 
     #[test]
-    fn the_tighter_of_two_limits_holds() {
-        let node = Pacer::of_node(Some(1_000_000));
+    fn stricter_limit_applies() {
+        let node = Pacer::for_node(Some(1_000_000));
         let free = node.limited(None);
         assert_eq!(free.take(1_000_000), Duration::ZERO);
         assert!(
             node.limited(Some(1_000_000_000)).take(1) > Duration::from_millis(900),
             "the node's limit is shared"
         );
-        assert!(Pacer::of_node(None).limited(Some(1000)).take(1) == Duration::ZERO);
+        assert!(Pacer::for_node(None).limited(Some(1000)).take(1) == Duration::ZERO);
     }
 
     #[tokio::test]
-    async fn a_lifted_limit_binds_this_stream_no_more_and_others_still() {
-        let node = Pacer::of_node(Some(1_000_000));
+    async fn lifting_limit_affects_only_own_stream() {
+        let node = Pacer::for_node(Some(1_000_000));
         let (pacer, other) = (node.limited(Some(1000)), node.limited(None));
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
         let (outbox, _messages) = Outbox::new(first, pacer.clone(), &CancellationToken::new());

@@ -5,12 +5,12 @@
 
 use super::chunks::{chunk_reader, chunk_writer};
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
-use super::{Volumes, is_moving, snapshot_input};
-use crate::instance::{Home, volume_home};
+use super::{VolumeService, is_volume_in_transfer, snapshot_input};
+use crate::instance::{LocalVolume, volume_home};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail, ensure};
-use container_volume::{Target, is_volume, sync_parent};
-use dray_model::assignment::VolumeDuty;
+use container_volume::{BlockReceiver, is_volume, sync_parent};
+use dray_model::assignment::VolumeAction;
 use dray_model::{Epoch, VolumeDir, VolumeId};
 use dray_proto::v1::store_volume_request::Message;
 use dray_proto::v1::{StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume, VolumeChunk};
@@ -27,14 +27,14 @@ const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 
 /// How long an export waits for the task's migration or checkpoint to finish. The client uses the same
 /// timeout.
-const MOVE_PATIENCE: Duration = Duration::from_secs(300);
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-type Answers = mpsc::Sender<Result<VolumeChunk, Status>>;
+type ChunkSender = mpsc::Sender<Result<VolumeChunk, Status>>;
 
 /// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume directory.
 pub(crate) fn export(
-    volumes: Volumes,
+    volumes: VolumeService,
     dirs: BTreeMap<String, VolumeDir>,
 ) -> ReceiverStream<Result<VolumeChunk, Status>> {
     let (to, stream) = mpsc::channel(4);
@@ -47,24 +47,27 @@ pub(crate) fn export(
     ReceiverStream::new(stream)
 }
 
-fn send(volumes: &Volumes, dirs: &BTreeMap<String, VolumeDir>, to: &Answers) -> Result<()> {
+fn send(volumes: &VolumeService, dirs: &BTreeMap<String, VolumeDir>, to: &ChunkSender) -> Result<()> {
     let machine = &volumes.machine;
-    let began = Instant::now();
-    while dirs.values().any(|dir| volume_home(machine, dir).is_mounted() && is_moving(volumes, dir)) {
+    let started = Instant::now();
+    while dirs
+        .values()
+        .any(|dir| volume_home(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir))
+    {
         ensure!(
-            began.elapsed() < MOVE_PATIENCE && !to.is_closed(),
+            started.elapsed() < TRANSFER_WAIT_TIMEOUT && !to.is_closed(),
             "the volume's task is being migrated or checkpointed; try again later"
         );
-        std::thread::sleep(LOOK_PAUSE);
+        std::thread::sleep(TRANSFER_POLL_INTERVAL);
     }
     // After a migration, the data left on this node is stale.
     let assignment = volumes.node.assignment();
     let has_left =
-        |dir| matches!(assignment.volumes.get(dir), Some(VolumeDuty::Discard | VolumeDuty::Keep { .. }));
+        |dir| matches!(assignment.volumes.get(dir), Some(VolumeAction::Discard | VolumeAction::Keep { .. }));
     ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
     let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
     let mut snapshotter =
-        Snapshotter::open(inputs, &machine.bounds.reserve)?.lifting_io_limits(machine, dirs.values().next());
+        Snapshotter::open(inputs, &machine.limits.reserve)?.lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to.clone(), |data| Ok(VolumeChunk { data }));
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
@@ -74,7 +77,7 @@ fn send(volumes: &Volumes, dirs: &BTreeMap<String, VolumeDir>, to: &Answers) -> 
 
 /// Creates volumes from an uploaded archive. On failure, nothing is left behind.
 pub(crate) async fn import(
-    volumes: &Volumes,
+    volumes: &VolumeService,
     mut requests: Streaming<StoreVolumeRequest>,
 ) -> Result<StoreVolumeResponse, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
@@ -110,12 +113,12 @@ fn store(
 ) -> Result<Vec<StoredVolume>> {
     ensure!(!stream.fill_buf()?.is_empty(), "the volume archive is empty");
     let ids = read_ids(stream, start)?;
-    let dir = |id| VolumeDir::new(id, start.created_ms, Epoch(0)).imported(start.number);
-    let homes: Vec<Home> = ids.iter().map(|id| volume_home(machine, &dir(id))).collect();
-    ensure!(!homes.iter().any(Home::is_there), "the volumes of this import already exist on this node");
-    let sizes = unpack(machine, &homes, start.most_bytes, stream);
+    let dir = |id| VolumeDir::new(id, start.created_ms, Epoch(0)).for_import(start.number);
+    let homes: Vec<LocalVolume> = ids.iter().map(|id| volume_home(machine, &dir(id))).collect();
+    ensure!(!homes.iter().any(LocalVolume::exists), "the volumes of this import already exist on this node");
+    let sizes = unpack(machine, &homes, start.max_bytes, stream);
     if sizes.is_err() {
-        homes.iter().try_for_each(Home::remove)?;
+        homes.iter().try_for_each(LocalVolume::remove)?;
     }
     let stored = |(id, size_bytes): (_, u64)| StoredVolume {
         dir: dir(id).to_string(),
@@ -152,16 +155,23 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
 }
 
 /// Writes a snapshot to new volume images and returns their sizes.
-fn unpack(machine: &Machine, homes: &[Home], most_bytes: u64, stream: &mut impl BufRead) -> Result<Vec<u64>> {
-    let open = |home: &Home| home.clear().and_then(|()| Ok(Target::open(&home.arriving(), most_bytes)?));
+fn unpack(
+    machine: &Machine,
+    homes: &[LocalVolume],
+    max_bytes: u64,
+    stream: &mut impl BufRead,
+) -> Result<Vec<u64>> {
+    let open = |home: &LocalVolume| {
+        home.clear().and_then(|()| Ok(BlockReceiver::open(&home.incoming_image(), max_bytes)?))
+    };
     let mut targets = homes.iter().map(open).collect::<Result<Vec<_>>>()?;
     let apply = |index: usize, round: &mut _| Ok(targets[index].apply(round).map(drop)?);
-    read_snapshot(&mut machine.bounds.reserve.guard(&mut *stream), homes.len(), apply)?;
+    read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), homes.len(), apply)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
-    let finish = |(home, mut target): (&Home, Target)| {
+    let finish = |(home, mut target): (&LocalVolume, BlockReceiver)| {
         target.finish()?;
-        ensure!(is_volume(&home.arriving())?, "the archive does not contain a valid volume filesystem");
-        fs::rename(home.arriving(), home.image()).context("failed to rename the volume image")?;
+        ensure!(is_volume(&home.incoming_image())?, "the archive does not contain a valid volume filesystem");
+        fs::rename(home.incoming_image(), home.image()).context("failed to rename the volume image")?;
         sync_parent(&home.image())?;
         Ok(fs::metadata(home.image())?.len())
     };
@@ -169,7 +179,7 @@ fn unpack(machine: &Machine, homes: &[Home], most_bytes: u64, stream: &mut impl 
 }
 
 /// Parses a volume directory name from a scheduler's request.
-pub(crate) fn named(dir: &str) -> Result<VolumeDir> {
+pub(crate) fn parse_volume_dir(dir: &str) -> Result<VolumeDir> {
     match dir.parse() {
         Ok(dir) => Ok(dir),
         Err(_) => bail!("invalid volume name"),

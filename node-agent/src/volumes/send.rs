@@ -9,18 +9,18 @@
 
 use super::chunks::chunk_writer;
 use super::snapshot::Snapshotter;
-use super::{Volumes, is_moving, snapshot_input};
+use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::volume_home;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, bail};
-use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeDuty};
+use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
 use dray_model::{NodeName, VolumeDir};
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::Peer;
-use dray_proto::v1::copy_volume_request::Message;
-use dray_proto::v1::copy_volume_response::Message as Answer;
 use dray_proto::v1::peer_client::PeerClient;
-use dray_proto::v1::{CopyVolumeRequest, CopyVolumeResponse, ReplicaGroup, ReplicaMember};
+use dray_proto::v1::replicate_volume_request::Message;
+use dray_proto::v1::replicate_volume_response::Message as ResponseMessage;
+use dray_proto::v1::{ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,34 +42,34 @@ const RETRY_STEPS_MAX: u32 = 5;
 const FAILURES_TO_REPORT: u32 = 3;
 /// Interval between snapshots at which to check that replication is still assigned and the volume is still
 /// available.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where and how often to replicate one consistency group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Order {
+struct ReplicationSpec {
     node: NodeName,
     to: SocketAddr,
-    every: Duration,
+    interval: Duration,
     /// Whether no task can write to the volumes, so that one snapshot is enough.
     idle: bool,
-    members: Vec<OrderMember>,
+    members: Vec<ReplicatedVolume>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct OrderMember {
+struct ReplicatedVolume {
     dir: VolumeDir,
     replica: VolumeDir,
     generation: u64,
 }
 
 /// Keeps the remote replicas of this node's volumes up to date, as assigned.
-pub(super) async fn keep(volumes: &Volumes) {
+pub(super) async fn run(volumes: &VolumeService) {
     let mut assignment = volumes.node.watch_assignment();
-    let mut sending: BTreeMap<VolumeDir, (Order, CancellationToken)> = BTreeMap::new();
+    let mut sending: BTreeMap<VolumeDir, (ReplicationSpec, CancellationToken)> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
         let assigned = assignment.borrow_and_update().clone();
-        let wanted = orders(&assigned);
+        let wanted = replication_specs(&assigned);
         sending.retain(|group, (order, cancel)| {
             let stays = wanted.get(group) == Some(order);
             if !stays {
@@ -80,9 +80,9 @@ pub(super) async fn keep(volumes: &Volumes) {
         let is_sent = |dir: &VolumeDir| {
             sending.values().flat_map(|(order, _)| &order.members).any(|one| one.replica == *dir)
         };
-        volumes.copied.send_modify(|outcomes| {
+        volumes.replicated.send_modify(|outcomes| {
             outcomes.retain(|dir, _| {
-                is_sent(dir) || matches!(assigned.volumes.get(dir), Some(VolumeDuty::Keep { .. }))
+                is_sent(dir) || matches!(assigned.volumes.get(dir), Some(VolumeAction::Keep { .. }))
             });
         });
         for (group, order) in wanted {
@@ -92,7 +92,7 @@ pub(super) async fn keep(volumes: &Volumes) {
                 tasks.spawn(
                     Replicator {
                         volumes: volumes.clone(),
-                        order: order.clone(),
+                        spec: order.clone(),
                         cancel: cancel.clone(),
                         failures,
                     }
@@ -110,13 +110,19 @@ pub(super) async fn keep(volumes: &Volumes) {
 }
 
 /// Collects the replication specs in an assignment, by consistency group.
-fn orders(assignment: &Assignment) -> BTreeMap<VolumeDir, Order> {
+fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
     let mut orders = BTreeMap::new();
-    for (dir, duty) in &assignment.volumes {
-        let VolumeDuty::Send { node, to, copy, every_ms, group, generation, idle } = duty else { continue };
-        let every = Duration::from_millis(*every_ms);
-        let order = Order { node: node.clone(), to: *to, every, idle: *idle, members: Vec::new() };
-        let member = OrderMember { dir: dir.clone(), replica: copy.clone(), generation: *generation };
+    for (dir, volume_assignment) in &assignment.volumes {
+        let VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } =
+            volume_assignment
+        else {
+            continue;
+        };
+        let interval = Duration::from_millis(*interval_ms);
+        let order =
+            ReplicationSpec { node: node.clone(), to: *to, interval, idle: *idle, members: Vec::new() };
+        let member =
+            ReplicatedVolume { dir: dir.clone(), replica: replica_dir.clone(), generation: *generation };
         orders.entry(group.clone()).or_insert(order).members.push(member);
     }
     orders
@@ -125,8 +131,8 @@ fn orders(assignment: &Assignment) -> BTreeMap<VolumeDir, Order> {
 /// Replicates one consistency group until canceled.
 #[derive(Clone)]
 struct Replicator {
-    volumes: Volumes,
-    order: Order,
+    volumes: VolumeService,
+    spec: ReplicationSpec,
     cancel: CancellationToken,
     /// Number of failed attempts since the last committed snapshot.
     failures: Arc<AtomicU32>,
@@ -138,124 +144,125 @@ impl Replicator {
             let pause = match self.connect().await {
                 Ok(pause) => pause,
                 Err(_) if self.cancel.is_cancelled() => return,
-                Err(error) => RETRY_STEP * self.note_failure(&error).min(RETRY_STEPS_MAX),
+                Err(error) => RETRY_STEP * self.record_failure(&error).min(RETRY_STEPS_MAX),
             };
             self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 
     /// Records a failed attempt and returns the number of consecutive failures.
-    fn note_failure(&self, error: &anyhow::Error) -> u32 {
+    fn record_failure(&self, error: &anyhow::Error) -> u32 {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let (volume, reason) =
-            (&self.order.members[0].dir, format!("failed to replicate to {}: {error:#}", self.order.node));
+            (&self.spec.members[0].dir, format!("failed to replicate to {}: {error:#}", self.spec.node));
         match failures {
             FAILURES_TO_REPORT => tracing::warn!(%volume, "{reason}"),
             _ => tracing::debug!(%volume, "{reason}"),
         }
         if failures >= FAILURES_TO_REPORT {
-            let failed = |one: &OrderMember| {
+            let failed = |one: &ReplicatedVolume| {
                 (one.replica.clone(), ReplicationOutcome::Failed { reason: reason.clone() })
             };
             self.volumes
-                .copied
-                .send_modify(|outcomes| outcomes.extend(self.order.members.iter().map(failed)));
+                .replicated
+                .send_modify(|outcomes| outcomes.extend(self.spec.members.iter().map(failed)));
         }
         failures
     }
 
-    fn note_success(&self) {
+    fn record_success(&self) {
         if self.failures.swap(0, Ordering::Relaxed) >= FAILURES_TO_REPORT {
-            let is_mine = |dir: &VolumeDir| self.order.members.iter().any(|one| one.replica == *dir);
-            self.volumes.copied.send_modify(|outcomes| outcomes.retain(|dir, _| !is_mine(dir)));
+            let is_mine = |dir: &VolumeDir| self.spec.members.iter().any(|one| one.replica == *dir);
+            self.volumes.replicated.send_modify(|outcomes| outcomes.retain(|dir, _| !is_mine(dir)));
         }
     }
 
     /// Returns whether a snapshot has to wait because the task is starting, stopping, migrating or being
     /// checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
-        let is_mounted = self.order.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
-        !self.order.idle && (!is_mounted || is_moving(&self.volumes, &self.order.members[0].dir))
+        let is_mounted = self.spec.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
+        !self.spec.idle && (!is_mounted || is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir))
     }
 
     /// Sends snapshots over one connection for as long as possible. Returns the delay before the next
     /// connection.
     async fn connect(&self) -> Result<Duration> {
-        let (machine, order, this) = (&self.volumes.machine, &self.order, self.clone());
+        let (machine, order, this) = (&self.volumes.machine, &self.spec, self.clone());
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
-            return Ok(LOOK_PAUSE);
+            return Ok(VOLUME_POLL_INTERVAL);
         }
-        let whom = Whom::Exactly(Peer::Node(order.node.clone()));
-        let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), whom)?);
-        let member = |one: &OrderMember| ReplicaMember {
+        let expected_peer = ExpectedPeer::Exactly(Peer::Node(order.node.clone()));
+        let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), expected_peer)?);
+        let member = |one: &ReplicatedVolume| ReplicaMember {
             dir: one.replica.to_string(),
             idle_generation: order.idle.then_some(one.generation),
         };
         let (to, messages) = mpsc::channel(4);
         let group = ReplicaGroup { members: order.members.iter().map(member).collect() };
         to.send(request(Message::Group(group))).await.context("failed to start the replication stream")?;
-        let answers = peer.copy_volume(ReceiverStream::new(messages)).await;
+        let answers = peer.replicate_volume(ReceiverStream::new(messages)).await;
         let mut answers = answers.map_err(|status| anyhow!("{}", status.message()))?.into_inner();
         let this = self.clone();
         machine.blocking(move |machine| this.send_all(machine, &to, &mut answers)).await?;
-        Ok(if order.idle { order.every } else { RETRY_STEP })
+        Ok(if order.idle { order.interval } else { RETRY_STEP })
     }
 
     /// Sends a snapshot at each interval over an open stream. Blocks, so it must run on a worker thread.
     fn send_all(
         &self,
         machine: &Machine,
-        to: &mpsc::Sender<CopyVolumeRequest>,
-        answers: &mut Streaming<CopyVolumeResponse>,
+        to: &mpsc::Sender<ReplicateVolumeRequest>,
+        responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<()> {
-        let input = |member: &OrderMember| {
-            let Answer::Sums(replica) = self.hear(answers)? else {
+        let input = |member: &ReplicatedVolume| {
+            let ResponseMessage::Sums(replica) = self.next_response(responses)? else {
                 bail!("the replica's node did not send its checksums")
             };
             snapshot_input(&self.volumes, &member.dir, replica.sums)
         };
-        let inputs = self.order.members.iter().map(input).collect::<Result<_>>()?;
-        let mut snapshotter = Snapshotter::open(inputs, &machine.bounds.reserve)?
-            .lifting_io_limits(machine, self.order.members.first().map(|member| &member.dir));
+        let inputs = self.spec.members.iter().map(input).collect::<Result<_>>()?;
+        let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
+            .lifting_io_limits(machine, self.spec.members.first().map(|member| &member.dir));
         let mut out = chunk_writer(to.clone(), |chunk| request(Message::Chunk(chunk)));
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
             // If the other node closed the stream, its response has the reason.
             if sent.is_ok() || to.is_closed() {
-                let Answer::Stored(_) = self.hear(answers)? else {
+                let ResponseMessage::RequestMessage(_) = self.next_response(responses)? else {
                     bail!("unexpected response from the replica's node")
                 };
             }
             sent?;
-            self.note_success();
-            if self.order.idle || !self.wait_for_next(machine, began) || !snapshotter.is_incremental() {
+            self.record_success();
+            if self.spec.idle || !self.wait_for_next(machine, started) || !snapshotter.is_incremental() {
                 return Ok(());
             }
         }
     }
 
     /// Waits until the next snapshot is due. Returns `false` if it can't be sent on this connection.
-    fn wait_for_next(&self, machine: &Machine, began: Instant) -> bool {
+    fn wait_for_next(&self, machine: &Machine, started: Instant) -> bool {
         loop {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
                 return false;
             }
-            if began.elapsed() >= self.order.every {
+            if started.elapsed() >= self.spec.interval {
                 return true;
             }
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(VOLUME_POLL_INTERVAL);
         }
     }
 
-    fn hear(&self, answers: &mut Streaming<CopyVolumeResponse>) -> Result<Answer> {
+    fn next_response(&self, responses: &mut Streaming<ReplicateVolumeResponse>) -> Result<ResponseMessage> {
         // Cancel-safe: no further response is read after a cancellation.
-        let answer = Handle::current().block_on(self.cancel.run_until_cancelled(answers.message()));
-        let answer = answer.context("replication canceled")?.map_err(|status| anyhow!("{}", status.message()))?;
+        let answer = Handle::current().block_on(self.cancel.run_until_cancelled(responses.message()));
+        let answer =
+            answer.context("replication canceled")?.map_err(|status| anyhow!("{}", status.message()))?;
         answer.and_then(|answer| answer.message).context("connection closed")
     }
 }
 
-fn request(message: Message) -> CopyVolumeRequest {
-    CopyVolumeRequest { message: Some(message) }
+fn request(message: Message) -> ReplicateVolumeRequest {
+    ReplicateVolumeRequest { message: Some(message) }
 }

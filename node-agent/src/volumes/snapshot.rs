@@ -11,13 +11,13 @@
 //! times the size of the volumes.
 //!
 //! Format (little-endian): any number of rounds (see `container_volume`), each preceded by its volume's index
-//! (4 bytes); then [`END`] and the snapshot time in Unix milliseconds (8 bytes).
+//! (4 bytes); then [`END_MARKER`] and the snapshot time in Unix milliseconds (8 bytes).
 
-use crate::instance::{Home, UnlimitedIo, volume_home};
+use crate::instance::{LocalVolume, UnlimitedIo, volume_home};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
-use container_image::Reserve;
-use container_volume::{self as volume, Frozen, Source};
+use container_image::DiskReserve;
+use container_volume::{self as volume, BlockSender, VolumeFreezeGuard};
 use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
 use std::io::{self, Read, Seek, Write};
@@ -28,19 +28,19 @@ use std::time::SystemTime;
 use tempfile::SpooledTempFile;
 
 /// Pre-copy ends when at most this many dirty bytes remain.
-const REST_BYTES: u64 = 16 << 20;
+const PRECOPY_THRESHOLD_BYTES: u64 = 16 << 20;
 /// Maximum spool size in memory before it spills to disk.
 const SPOOL_MEMORY_BYTES: usize = 32 << 20;
 /// Marker that replaces the volume index after the last round.
-const END: u32 = u32::MAX;
+const END_MARKER: u32 = u32::MAX;
 
 /// Takes snapshots of a group of volumes. Every snapshot after the first is incremental.
 pub(super) struct Snapshotter {
     members: Vec<Member>,
     /// The disk that a large spool spills to.
-    disk: Reserve,
+    disk: DiskReserve,
     /// Any volume of the group, identifying the task whose I/O limits are lifted during the freeze.
-    limited: Option<(Machine, Home)>,
+    limited: Option<(Machine, LocalVolume)>,
 }
 
 /// One volume to snapshot, and the checksums of what the receiver already has.
@@ -48,15 +48,15 @@ pub(super) struct SnapshotInput {
     pub(super) image: PathBuf,
     /// The volume's mount point while a task uses it.
     pub(super) files: PathBuf,
-    /// Checksums from `SecondCopy::begin`, or empty for a full snapshot.
+    /// Checksums from `LocalReplica::start_resync`, or empty for a full snapshot.
     pub(super) sums: Vec<u64>,
     /// Tracks the volume's writes. `None` if the volume isn't mounted.
-    pub(super) source: Option<Box<Source>>,
+    pub(super) source: Option<Box<BlockSender>>,
 }
 
 enum Member {
     Mounted {
-        source: Box<Source>,
+        source: Box<BlockSender>,
         input: SnapshotInput,
         size_bytes: u64,
     },
@@ -69,7 +69,7 @@ enum Member {
 }
 
 impl Snapshotter {
-    pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &Reserve) -> Result<Snapshotter> {
+    pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &DiskReserve) -> Result<Snapshotter> {
         let members = inputs.into_iter().map(Member::open).collect::<Result<_>>()?;
         Ok(Snapshotter { members, disk: disk.clone(), limited: None })
     }
@@ -105,7 +105,7 @@ impl Snapshotter {
         self.members.iter().try_for_each(Member::check_untouched)?;
         rest.rewind()?;
         io::copy(&mut rest, out)?;
-        out.write_all(&END.to_le_bytes())?;
+        out.write_all(&END_MARKER.to_le_bytes())?;
         out.write_all(&at_ms.to_le_bytes())?;
         Ok(out.flush()?)
     }
@@ -115,7 +115,7 @@ impl Snapshotter {
         let mut limit_bytes = u64::MAX;
         loop {
             let pending = self.mounted().map(|(_, source, _)| source.pending()).sum::<Result<u64, _>>()?;
-            if pending <= REST_BYTES || pending > limit_bytes || !is_wanted() {
+            if pending <= PRECOPY_THRESHOLD_BYTES || pending > limit_bytes || !is_wanted() {
                 return Ok(());
             }
             let mut sent_bytes = 0;
@@ -135,22 +135,29 @@ impl Snapshotter {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
         let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
-        let _unlimited =
-            self.limited.as_ref().map(|(machine, home)| UnlimitedIo::of(machine, home)).transpose()?;
+        let _unlimited = self
+            .limited
+            .as_ref()
+            .map(|(machine, home)| UnlimitedIo::for_volume(machine, home))
+            .transpose()?;
         // Declared first, so that it is dropped after the thaw.
-        let _guard =
-            ThawGuard::start(&dirs).context("failed to start the watchdog that thaws volumes if the agent dies")?;
-        let frozen = dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<Frozen>, _>>()?;
+        let _guard = ThawGuard::start(&dirs)
+            .context("failed to start the watchdog that thaws volumes if the agent dies")?;
+        let frozen =
+            dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<VolumeFreezeGuard>, _>>()?;
         let at_ms = unix_ms();
         for ((index, source, _), frozen) in self.mounted().zip(&frozen) {
             spool.write_all(&index.to_le_bytes())?;
-            source.send_rest(&mut spool, frozen)?;
+            source.send_final(&mut spool, frozen)?;
         }
-        ensure!(frozen.iter().all(Frozen::has_held), "a volume was unmounted during the snapshot");
+        ensure!(
+            frozen.iter().all(VolumeFreezeGuard::is_still_frozen),
+            "a volume was unmounted during the snapshot"
+        );
         Ok((spool.file, at_ms))
     }
 
-    fn mounted(&mut self) -> impl Iterator<Item = (u32, &mut Source, &PathBuf)> {
+    fn mounted(&mut self) -> impl Iterator<Item = (u32, &mut BlockSender, &PathBuf)> {
         (0..).zip(&mut self.members).filter_map(|(index, member)| match member {
             Member::Mounted { source, input, .. } => Some((index, &mut **source, &input.files)),
             Member::AtRest { .. } => None,
@@ -158,7 +165,7 @@ impl Snapshotter {
     }
 }
 
-/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `take_round` reads one round
+/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `receive_round` reads one round
 /// of the volume with the given index.
 pub(super) fn read_snapshot<R: Read>(
     stream: &mut R,
@@ -167,14 +174,11 @@ pub(super) fn read_snapshot<R: Read>(
 ) -> Result<u64> {
     loop {
         let index = u32::from_le_bytes(read_array(stream)?);
-        if index == END {
+        if index == END_MARKER {
             return Ok(u64::from_le_bytes(read_array(stream)?));
         }
         let index = usize::try_from(index).ok().filter(|index| *index < count);
-        take_round(
-            index.context("snapshot is corrupt: volume index out of range")?,
-            stream,
-        )?;
+        take_round(index.context("snapshot is corrupt: volume index out of range")?, stream)?;
     }
 }
 
@@ -191,9 +195,7 @@ impl SnapshotInput {
 
     fn modified(&self) -> Result<SystemTime> {
         let modified = self.image.metadata().and_then(|image| image.modified());
-        modified.with_context(|| {
-            format!("volume image not found on this node: {}", self.image.display())
-        })
+        modified.with_context(|| format!("volume image not found on this node: {}", self.image.display()))
     }
 }
 
@@ -202,7 +204,7 @@ impl Member {
         let Some(mut source) = input.source.take() else {
             return Ok(Member::AtRest { modified: input.modified()?, input });
         };
-        source.skip(&input.sums)?;
+        source.resync(&input.sums)?;
         Ok(Member::Mounted { source, size_bytes: input.image.metadata()?.len(), input })
     }
 
@@ -218,7 +220,7 @@ impl Member {
 /// Buffers the remaining blocks of frozen volumes, and fails rather than fill the node's disk.
 struct Spool {
     file: SpooledTempFile,
-    disk: Reserve,
+    disk: DiskReserve,
 }
 
 impl Write for Spool {
@@ -248,7 +250,8 @@ impl ThawGuard {
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
         let mut guard =
             ThawGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
-        let ready = guard.0.stdout.as_mut().context("the thaw watchdog has no stdout pipe")?.read_exact(&mut [0]);
+        let ready =
+            guard.0.stdout.as_mut().context("the thaw watchdog has no stdout pipe")?.read_exact(&mut [0]);
         ready.context("fsfreeze not found on this node; install util-linux")?;
         Ok(guard)
     }

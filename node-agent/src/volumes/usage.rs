@@ -3,7 +3,7 @@
 //! A migration writes a little on the source: the CRIU log, and the journal of each volume that it freezes.
 //! The agent therefore keeps a ballast file, which it truncates when a task has to migrate off a full disk.
 
-use super::Volumes;
+use super::VolumeService;
 use crate::instance::volume_home;
 use crate::machine::Machine;
 use agent_core::disk::{ballast_bytes, is_under_pressure};
@@ -24,7 +24,8 @@ const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
     let measure = |dir: String| {
         let home = volume_home(machine, &dir.parse().ok()?);
-        let found = usage(&home.image(), &home.files()).or_else(|_| usage_at_rest(&home.image())).ok()?;
+        let found =
+            usage(&home.image(), &home.mount_point()).or_else(|_| usage_at_rest(&home.image())).ok()?;
         let usage = VolumeUsage {
             size_bytes: home.image().metadata().ok()?.len(),
             used_bytes: found.used_bytes,
@@ -38,7 +39,7 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
 }
 
 /// Publishes the disk pressure state and maintains the ballast file. Runs until the agent exits.
-pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }: &Volumes) {
+pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
     loop {
         let is_task_leaving =
@@ -67,7 +68,7 @@ pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }:
 
 /// Returns whether the disk is under pressure.
 fn check_disk(machine: &Machine, was_under_pressure: bool, is_task_leaving: bool) -> anyhow::Result<bool> {
-    let reserve = &machine.bounds.reserve;
+    let reserve = &machine.limits.reserve;
     let free_bytes = reserve.free_bytes()?;
     if let Some(bytes) = ballast_bytes(is_task_leaving, free_bytes, reserve.bytes)
         && let Err(error) = resize_ballast(&machine.config.data_dir.join("ballast"), bytes)

@@ -9,15 +9,15 @@ const WORD_BITS: u64 = 64;
 
 /// A set of blocks of an image. All ranges in the API are in bytes.
 #[derive(Debug, Default)]
-pub(crate) struct Blocks {
+pub(crate) struct BlockSet {
     words: Vec<u64>,
 }
 
-impl Blocks {
+impl BlockSet {
     /// Adds every block that overlaps the byte range.
     pub(crate) fn insert(&mut self, bytes: Range<u64>) {
         let blocks = blocks_of(&bytes);
-        let words = in_memory(blocks.end.div_ceil(WORD_BITS));
+        let words = to_usize(blocks.end.div_ceil(WORD_BITS));
         if !bytes.is_empty() && self.words.len() < words {
             self.words.resize(words, 0);
         }
@@ -57,7 +57,7 @@ impl Blocks {
 
     /// Returns the first block at or after `from` whose membership in the set equals `included`.
     fn find(&self, from: u64, included: bool) -> Option<u64> {
-        let first = in_memory(from / WORD_BITS);
+        let first = to_usize(from / WORD_BITS);
         let flip = if included { 0 } else { u64::MAX };
         let mut wanted = u64::MAX << (from % WORD_BITS);
         for (at, word) in self.words.iter().enumerate().skip(first) {
@@ -76,7 +76,7 @@ impl Blocks {
         while at < blocks.end {
             let end = blocks.end.min((at / WORD_BITS + 1) * WORD_BITS);
             let bits = (u64::MAX >> (WORD_BITS - (end - at))) << (at % WORD_BITS);
-            let Some(word) = self.words.get_mut(in_memory(at / WORD_BITS)) else { return };
+            let Some(word) = self.words.get_mut(to_usize(at / WORD_BITS)) else { return };
             change(word, bits);
             at = end;
         }
@@ -88,7 +88,7 @@ fn blocks_of(bytes: &Range<u64>) -> Range<u64> {
 }
 
 /// Converts an in-memory size or index to `usize`, saturating on overflow.
-pub(crate) fn in_memory(number: u64) -> usize {
+pub(crate) fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
@@ -101,14 +101,14 @@ mod tests {
 
     use super::*;
 
-    fn runs(blocks: &Blocks) -> Vec<Range<u64>> {
+    fn runs(blocks: &BlockSet) -> Vec<Range<u64>> {
         let after = |run: &Range<u64>| blocks.next_run(run.end);
         std::iter::successors(blocks.next_run(0), after).collect()
     }
 
     #[test]
-    fn bytes_become_whole_blocks() {
-        let mut blocks = Blocks::default();
+    fn byte_ranges_round_to_whole_blocks() {
+        let mut blocks = BlockSet::default();
         for (bytes, expected) in [
             (5000..5000, vec![]),
             (4095..4097, vec![0..8192]),
@@ -123,8 +123,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(changes in prop::collection::vec((any::<bool>(), 0..300_u64, 0..200_u64), 0..20)) {
-            let (mut blocks, mut model) = (Blocks::default(), BTreeSet::new());
+        fn matches_btreeset_model(changes in prop::collection::vec((any::<bool>(), 0..300_u64, 0..200_u64), 0..20)) {
+            let (mut blocks, mut model) = (BlockSet::default(), BTreeSet::new());
             for (adds, start, length) in changes {
                 let bytes = start * BLOCK_BYTES..(start + length) * BLOCK_BYTES;
                 if adds {
@@ -135,8 +135,8 @@ mod tests {
                     model.retain(|block| !(start..start + length).contains(block));
                 }
             }
-            let mut merged = Blocks::default();
-            merged.merge(&Blocks::from_bytes(&blocks.to_bytes()));
+            let mut merged = BlockSet::default();
+            merged.merge(&BlockSet::from_bytes(&blocks.to_bytes()));
             let found: Vec<u64> =
                 runs(&merged).into_iter().flat_map(|run| run.start / BLOCK_BYTES..run.end / BLOCK_BYTES).collect();
             prop_assert_eq!(found, model.into_iter().collect::<Vec<_>>());

@@ -18,7 +18,7 @@ pub struct Sectors {
 
 /// One reading of a device's counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reading {
+pub(crate) struct CounterReading {
     pub(crate) sectors: Sectors,
     /// Whether no request was in flight.
     pub(crate) is_idle: bool,
@@ -26,9 +26,9 @@ pub(crate) struct Reading {
 
 /// The open `stat` file of a device.
 #[derive(Debug)]
-pub(crate) struct Counters(File);
+pub(crate) struct DeviceCounters(File);
 
-impl Counters {
+impl DeviceCounters {
     /// Opens a device's counters, and enables `iostats` if a udev rule has disabled it.
     pub(crate) fn open(device: u64) -> io::Result<Self> {
         let dir = format!("/sys/dev/block/{}:{}", major(device), minor(device));
@@ -39,7 +39,7 @@ impl Counters {
         File::open(format!("{dir}/stat")).map(Self)
     }
 
-    pub(crate) fn read(&self) -> io::Result<Reading> {
+    pub(crate) fn read(&self) -> io::Result<CounterReading> {
         let mut bytes = [0; 512];
         let length = self.0.read_at(&mut bytes, 0)?;
         let text = String::from_utf8_lossy(&bytes[..length]);
@@ -47,9 +47,12 @@ impl Counters {
     }
 }
 
-fn parse(stat: &str) -> Option<Reading> {
+fn parse(stat: &str) -> Option<CounterReading> {
     let field = |index: usize| stat.split_ascii_whitespace().nth(index)?.parse::<i64>().ok();
-    Some(Reading { sectors: Sectors { written: field(6)?, discarded: field(13)? }, is_idle: field(8)? == 0 })
+    Some(CounterReading {
+        sectors: Sectors { written: field(6)?, discarded: field(13)? },
+        is_idle: field(8)? == 0,
+    })
 }
 
 impl Add for Sectors {

@@ -12,9 +12,9 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::blocks::BLOCK_BYTES;
-use crate::failure::{Failure, failed};
+use crate::error::{VolumeIoError, failed};
 use crate::loop_device::LoopDevice;
-use crate::mount::{MountError, Provisioning, Usage, mount_detached};
+use crate::mount::{FilesystemUsage, MountError, Provisioning, mount_detached};
 use crate::sys;
 
 /// Minimum volume size, at which the journal still leaves space for files.
@@ -29,13 +29,9 @@ const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetyp
 #[derive(Debug, Error)]
 pub enum CreateError {
     #[error("volume size of {size_bytes} bytes is below the minimum of {SIZE_BYTES_MIN} bytes")]
-    TooSmall {
-        size_bytes: u64,
-    },
+    TooSmall { size_bytes: u64 },
     #[error("volume image {image} already exists")]
-    Exists {
-        image: PathBuf,
-    },
+    Exists { image: PathBuf },
     #[error("mke2fs not found on this node; install the e2fsprogs package")]
     NoMke2fs,
     /// `mke2fs` exited with an error.
@@ -50,7 +46,7 @@ pub enum CreateError {
     Mount(#[from] MountError),
     /// A system call failed.
     #[error(transparent)]
-    Failed(#[from] Failure),
+    Failed(#[from] VolumeIoError),
 }
 
 /// An error while growing a volume.
@@ -58,7 +54,7 @@ pub enum CreateError {
 pub enum GrowError {
     /// The requested size is smaller than the current size.
     #[error("cannot shrink volume {image}: its current size is {size_bytes} bytes")]
-    Smaller {
+    Shrink {
         image: PathBuf,
         /// The current size of the image.
         size_bytes: u64,
@@ -67,12 +63,10 @@ pub enum GrowError {
     #[error(
         "failed to resize the file system in {image}: online resize requires CAP_SYS_RESOURCE and a file system without errors"
     )]
-    Refused {
-        image: PathBuf,
-    },
+    Refused { image: PathBuf },
     /// `e2fsck` or `resize2fs` exited with an error.
     #[error("{program} failed on {image}: {message}")]
-    Program {
+    Tool {
         /// Name of the binary, for example `resize2fs`.
         program: &'static str,
         image: PathBuf,
@@ -84,7 +78,7 @@ pub enum GrowError {
     Mount(#[from] MountError),
     /// A system call failed.
     #[error(transparent)]
-    Failed(#[from] Failure),
+    Failed(#[from] VolumeIoError),
 }
 
 /// Creates the image of an empty volume whose root directory is world-writable. The size is rounded up to
@@ -103,9 +97,9 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     let mut new = image.as_os_str().to_owned();
     new.push(".new");
     let new = PathBuf::from(new);
-    let file = make_sparse(&new, size_bytes.next_multiple_of(BLOCK_BYTES))?;
-    make_file_system(&new, size_bytes)?;
-    open_to_everybody(&new)?;
+    let file = create_sparse_file(&new, size_bytes.next_multiple_of(BLOCK_BYTES))?;
+    format_ext4(&new, size_bytes)?;
+    make_root_writable(&new)?;
     file.sync_all().map_err(failed("sync", &new))?;
     // Never overwrite a volume that was created in the meantime.
     match renameat_with(CWD, &new, CWD, image, RenameFlags::NOREPLACE) {
@@ -117,7 +111,7 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
 
 /// Checks that an untrusted image has an ext4 superblock without multi-mount protection. This doesn't
 /// validate the file system; only `e2fsck` does.
-pub fn is_volume(image: &Path) -> Result<bool, Failure> {
+pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
     // The superblock starts at byte 1024, with the magic number at 0x38 and the incompatible features at 0x60
     // (Linux: Documentation/filesystems/ext4/super.rst). With feature 0x100 (MMP), the image decides how long
     // mounting blocks.
@@ -133,7 +127,7 @@ pub fn is_volume(image: &Path) -> Result<bool, Failure> {
 }
 
 /// Reads a volume's usage from its superblock, as of the last unmount or freeze.
-pub fn usage_at_rest(image: &Path) -> Result<Usage, Failure> {
+pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
     // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`, `s_free_inodes_count` and
     // `s_overhead_clusters` (Linux: Documentation/filesystems/ext4/super.rst).
     let mut superblock = [0; 1024];
@@ -144,7 +138,7 @@ pub fn usage_at_rest(image: &Path) -> Result<Usage, Failure> {
     let blocks = |low, high| word(low) | (word(high) << 32);
     let size_bytes = blocks(0x4, 0x150).saturating_sub(word(0x248)).saturating_mul(BLOCK_BYTES);
     let free_bytes = blocks(0xc, 0x158).saturating_mul(BLOCK_BYTES);
-    Ok(Usage {
+    Ok(FilesystemUsage {
         size_bytes,
         used_bytes: size_bytes.saturating_sub(free_bytes),
         free_bytes,
@@ -164,16 +158,16 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
     let present = file.metadata().map_err(failed("stat", image))?.len();
     if size_bytes < present {
-        return Err(GrowError::Smaller { image: image.to_owned(), size_bytes: present });
+        return Err(GrowError::Shrink { image: image.to_owned(), size_bytes: present });
     }
     file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
-    device.adopt_size()?;
+    device.refresh_capacity()?;
     let resized = resize_mounted(&device, image, size_bytes);
     if resized.is_err() {
         // The file system is unchanged, so restore the image's length, which defines the volume's size.
         file.set_len(present).map_err(failed("truncate", image))?;
-        device.adopt_size()?;
+        device.refresh_capacity()?;
     }
     resized
 }
@@ -212,18 +206,18 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
 }
 
-fn run(program: &'static str, arguments: &[&str], image: &Path, most: i32) -> Result<(), GrowError> {
+fn run(program: &'static str, arguments: &[&str], image: &Path, max_exit_code: i32) -> Result<(), GrowError> {
     let output = Command::new(program).args(arguments).arg(image).output();
     let output = output.map_err(failed("run e2fsprogs on", image))?;
-    if output.status.code().is_some_and(|code| code <= most) {
+    if output.status.code().is_some_and(|code| code <= max_exit_code) {
         return Ok(());
     }
     let message = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
-    Err(GrowError::Program { program, image: image.to_owned(), message })
+    Err(GrowError::Tool { program, image: image.to_owned(), message })
 }
 
 /// Creates an empty sparse file that only root can read, replacing any leftover from an earlier attempt.
-fn make_sparse(path: &Path, size_bytes: u64) -> Result<File, Failure> {
+fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoError> {
     match fs::remove_file(path) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed("replace", path)(cause)),
         Ok(()) | Err(_) => {}
@@ -235,7 +229,7 @@ fn make_sparse(path: &Path, size_bytes: u64) -> Result<File, Failure> {
 }
 
 /// Formats an image as ext4. A sparse file reads as zeroes, so nothing needs to be zeroed.
-fn make_file_system(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
+fn format_ext4(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     let mut command = Command::new("mke2fs");
     // Ignore the node's mke2fs.conf, which is meant for other file systems.
     command
@@ -262,7 +256,7 @@ fn journal_mib(size_bytes: u64) -> u64 {
 
 /// Removes `lost+found` unless e2fsck has put files there. Databases require an empty data directory, and
 /// MySQL treats every subdirectory as a database.
-fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), Failure> {
+fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), VolumeIoError> {
     match unlinkat(root, "lost+found", AtFlags::REMOVEDIR) {
         Err(Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
         result => result.map_err(failed("remove lost+found from", image)),
@@ -270,7 +264,7 @@ fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), Failure> 
 }
 
 /// Makes the volume's root directory writable by every user of a container.
-fn open_to_everybody(image: &Path) -> Result<(), CreateError> {
+fn make_root_writable(image: &Path) -> Result<(), CreateError> {
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     let root = mount_detached(&device, image, Provisioning::Thin)?;
     remove_lost_and_found(&root, image)?;
@@ -280,7 +274,7 @@ fn open_to_everybody(image: &Path) -> Result<(), CreateError> {
 }
 
 /// Syncs the parent directory of `path`, which makes the file's creation or rename durable.
-pub fn sync_parent(path: &Path) -> Result<(), Failure> {
+pub fn sync_parent(path: &Path) -> Result<(), VolumeIoError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed("sync", parent))
 }

@@ -10,14 +10,14 @@ use std::path::Path;
 
 use rustix::fs::{Advice, fadvise};
 
-use crate::blocks::{Blocks, in_memory};
-use crate::failure::{Failure, failed};
-use crate::pieces::{Piece, Pieces};
-use crate::stream::{DATA_BYTES_MAX, Record};
+use crate::blocks::{BlockSet, to_usize};
+use crate::error::{VolumeIoError, failed};
+use crate::extents::{Extent, Extents};
+use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 
 /// Number of extents to read ahead. Without readahead, many small extents would each wait for the disk in
 /// turn.
-const PIECES_AHEAD: usize = 64;
+const READAHEAD_EXTENTS: usize = 64;
 
 /// Maximum amount of already read data that may stay in the page cache.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
@@ -26,50 +26,52 @@ const CACHED_BYTES_MAX: u64 = 16 << 20;
 pub(crate) struct ImageReader<'a> {
     image: &'a File,
     path: &'a Path,
-    pieces: Pieces<'a>,
-    ahead: VecDeque<Piece>,
+    extents: Extents<'a>,
+    ahead: VecDeque<Extent>,
     /// Offset up to which the image has been read.
-    at: u64,
+    offset: u64,
     cached: u64,
     buffer: Vec<u8>,
 }
 
 impl<'a> ImageReader<'a> {
     pub(crate) fn new(image: &'a File, path: &'a Path, size_bytes: u64) -> Self {
-        let (pieces, ahead) = (Pieces::new(image, size_bytes), VecDeque::new());
-        Self { image, path, pieces, ahead, at: 0, cached: 0, buffer: vec![0; in_memory(DATA_BYTES_MAX)] }
+        let (extents, ahead) = (Extents::new(image, size_bytes), VecDeque::new());
+        Self { image, path, extents, ahead, offset: 0, cached: 0, buffer: vec![0; to_usize(DATA_BYTES_MAX)] }
     }
 
     /// Returns the end offset of the last record read.
-    pub(crate) fn at(&self) -> u64 {
-        self.at
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset
     }
 
     /// Reads the next run of `blocks` as a data or hole record. Between calls, the set may change only before
-    /// [`Self::at`].
-    pub(crate) fn next(&mut self, blocks: &Blocks) -> Result<Option<Record<'_>>, Failure> {
+    /// [`Self::offset`].
+    pub(crate) fn next(&mut self, blocks: &BlockSet) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
         if self.cached > CACHED_BYTES_MAX {
-            forget_cached(self.image, self.path, NonZeroU64::new(self.at))?;
+            drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
             self.cached = 0;
         }
         self.read_ahead(blocks)?;
         let Some(piece) = self.ahead.pop_front() else { return Ok(None) };
         let range = piece.range();
-        self.at = range.end;
+        self.offset = range.end;
         self.cached += piece.data_bytes();
         match piece {
-            Piece::Data(_) => {
-                let data = &mut self.buffer[..in_memory(piece.data_bytes())];
+            Extent::Data(_) => {
+                let data = &mut self.buffer[..to_usize(piece.data_bytes())];
                 self.image.read_exact_at(data, range.start).map_err(failed("read", self.path))?;
-                Ok(Some(Record::Data { offset: range.start, data }))
+                Ok(Some(StreamRecord::Data { offset: range.start, data }))
             }
-            Piece::Hole(_) => Ok(Some(Record::Hole { offset: range.start, bytes: range.end - range.start })),
+            Extent::Hole(_) => {
+                Ok(Some(StreamRecord::Hole { offset: range.start, bytes: range.end - range.start }))
+            }
         }
     }
 
-    fn read_ahead(&mut self, blocks: &Blocks) -> Result<(), Failure> {
-        while self.ahead.len() < PIECES_AHEAD
-            && let Some(piece) = self.pieces.next(blocks).map_err(failed("find holes in", self.path))?
+    fn read_ahead(&mut self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
+        while self.ahead.len() < READAHEAD_EXTENTS
+            && let Some(piece) = self.extents.next(blocks).map_err(failed("find holes in", self.path))?
         {
             // To fadvise, a length of zero would mean the rest of the file.
             if let Some(length) = NonZeroU64::new(piece.data_bytes()) {
@@ -84,6 +86,10 @@ impl<'a> ImageReader<'a> {
 
 /// Drops an image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and the
 /// kernel starts writing them back.
-pub(crate) fn forget_cached(image: &File, path: &Path, end: Option<NonZeroU64>) -> Result<(), Failure> {
+pub(crate) fn drop_page_cache(
+    image: &File,
+    path: &Path,
+    end: Option<NonZeroU64>,
+) -> Result<(), VolumeIoError> {
     fadvise(image, 0, end, Advice::DontNeed).map_err(failed("drop the page cache of", path))
 }

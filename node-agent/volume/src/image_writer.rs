@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::blocks::BLOCK_BYTES;
-use crate::failure::{Failure, failed};
-use crate::image_reader::forget_cached;
-use crate::stream::Record;
+use crate::error::{VolumeIoError, failed};
+use crate::image_reader::drop_page_cache;
+use crate::stream::StreamRecord;
 
 /// Amount of dirty data in the page cache at which writeback is started.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
@@ -26,13 +26,13 @@ pub(crate) struct ImageWriter {
 
 impl ImageWriter {
     /// Creates an empty image. Fails if the file already exists.
-    pub(crate) fn create(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn create(path: &Path) -> Result<Self, VolumeIoError> {
         let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
         Ok(Self::new(path, open.map_err(failed("create", path))?, 0))
     }
 
     /// Opens an existing image for writing.
-    pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn open(path: &Path) -> Result<Self, VolumeIoError> {
         let open = OpenOptions::new().read(true).write(true).open(path);
         let image = open.map_err(failed("open", path))?;
         let size_bytes = image.metadata().map_err(failed("stat", path))?.len();
@@ -52,7 +52,7 @@ impl ImageWriter {
     }
 
     /// Extends the image to `size_bytes` with a hole.
-    pub(crate) fn lengthen(&mut self, size_bytes: u64) -> Result<(), Failure> {
+    pub(crate) fn set_len(&mut self, size_bytes: u64) -> Result<(), VolumeIoError> {
         self.image.set_len(size_bytes).map_err(failed("extend", &self.path))?;
         self.size_bytes = size_bytes;
         Ok(())
@@ -60,11 +60,11 @@ impl ImageWriter {
 
     /// Writes a data record or punches a hole, and returns the byte range. Returns `None` if the range is
     /// empty, unaligned or out of bounds.
-    pub(crate) fn write(&mut self, record: Record<'_>) -> Result<Option<Range<u64>>, Failure> {
+    pub(crate) fn write(&mut self, record: StreamRecord<'_>) -> Result<Option<Range<u64>>, VolumeIoError> {
         let Some(range) = record.range().filter(|range| is_within(range, self.size_bytes)) else {
             return Ok(None);
         };
-        if let Record::Data { offset, data } = record {
+        if let StreamRecord::Data { offset, data } = record {
             self.image.write_all_at(data, offset).map_err(failed("write to", &self.path))?;
             self.cached += data.len() as u64;
         } else {
@@ -80,20 +80,20 @@ impl ImageWriter {
 
     /// Allocates disk space for a byte range, even beyond the end of the image, without changing its
     /// contents.
-    pub(crate) fn reserve(&self, range: Range<u64>) -> Result<(), Failure> {
+    pub(crate) fn reserve(&self, range: Range<u64>) -> Result<(), VolumeIoError> {
         fallocate(&self.image, FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)
             .map_err(failed("reserve disk space for", &self.path))
     }
 
     /// Flushes the image's data to disk.
-    pub(crate) fn sync(&self) -> Result<(), Failure> {
+    pub(crate) fn sync(&self) -> Result<(), VolumeIoError> {
         self.image.sync_data().map_err(failed("sync", &self.path))
     }
 
     /// Starts writeback of the image's dirty pages and drops its clean ones from the page cache.
-    pub(crate) fn write_back(&mut self) -> Result<(), Failure> {
+    pub(crate) fn write_back(&mut self) -> Result<(), VolumeIoError> {
         self.cached = 0;
-        forget_cached(&self.image, &self.path, None)
+        drop_page_cache(&self.image, &self.path, None)
     }
 }
 

@@ -15,9 +15,9 @@
 //! ```
 //!
 //! Every round checks the tracked writes against the device's counters. If they differ, it compares checksums instead
-//! ([`Source::on_gap`]).
+//! ([`BlockSender::on_gap`]).
 //!
-//! The copy has the same files with the same inode numbers. On failure, drop [`Frozen`] first, because it
+//! The copy has the same files with the same inode numbers. On failure, drop [`VolumeFreezeGuard`] first, because it
 //! blocks all writers. Then resume the container and delete the copy.
 //!
 //! Another node can keep a replica of a volume that stays in use. The replica receives periodic snapshots.
@@ -28,49 +28,50 @@
 //! replica: open -> start_resync -> { receive, ...                 receive    -> commit } -> ...
 //! ```
 //!
-//! [`Target`] and [`SecondCopy`] check that a stream is intact and within its limits. They don't validate the
+//! [`BlockReceiver`] and [`LocalReplica`] check that a stream is intact and within its limits. They don't validate the
 //! file system in it, which the target's kernel later mounts. Accept volumes only from nodes that are trusted
 //! to run code as root on this one.
 
 mod blocks;
-mod copy_files;
+mod checksums;
 mod counters;
-mod failure;
+mod error;
+mod extents;
 mod image;
 mod image_reader;
 mod image_writer;
 mod loop_device;
 mod mount;
-mod pieces;
-mod second_copy;
+mod replica;
+mod replica_files;
 mod source;
 mod stream;
-mod sums;
 mod sys;
 mod target;
 mod trace;
 mod tracker;
 
 pub use counters::Sectors;
-pub use failure::Failure;
+pub use error::VolumeIoError;
 pub use image::{
     CreateError, GrowError, SIZE_BYTES_MIN, create, grow, grow_unmounted, is_volume, sync_parent,
     usage_at_rest,
 };
 pub use loop_device::AttachError;
 pub use mount::{
-    Frozen, MountError, Provisioning, Usage, freeze, mount, mount_as, sync, thaw, unmount, usage,
+    FilesystemUsage, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_as, sync, thaw,
+    unmount, usage,
 };
-pub use second_copy::{CopyError, SecondCopy, Taken};
-pub use source::{SendError, Source, send_at_rest};
+pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError};
+pub use source::{BlockSender, SendError, send_at_rest};
 pub use stream::StreamError;
-pub use target::{ApplyError, Target};
+pub use target::{ApplyError, BlockReceiver};
 pub use trace::remove_stale_traces;
 pub use tracker::{TrackError, TrackingGap};
 
 /// Byte counts of one pre-copy or replication round of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct VolumeRoundStats {
     /// Bytes of block data.
     pub data_bytes: u64,
     /// Bytes covered by holes, for which no data is sent.

@@ -16,14 +16,14 @@ use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, makedev, mknodat};
 use rustix::io::Errno;
 use thiserror::Error;
 
-use crate::failure::{Failure, failed};
+use crate::error::{VolumeIoError, failed};
 use crate::sys;
 
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
 
 /// Maximum number of attach attempts. Another process can take a free loop device first.
-const ATTEMPTS: usize = 100;
+const ATTACH_ATTEMPTS: usize = 100;
 
 /// An error while attaching an image to a loop device.
 #[derive(Debug, Error)]
@@ -32,11 +32,13 @@ pub enum AttachError {
     #[error("loop devices are unavailable; run `modprobe loop`, or allow access to /dev/loop-control")]
     NoLoopDevices(#[source] io::Error),
     /// Other processes took the free loop device on every attempt.
-    #[error("failed to claim a free loop device in {ATTEMPTS} attempts because other processes took them first; try again")]
-    Taken,
+    #[error(
+        "failed to claim a free loop device in {ATTACH_ATTEMPTS} attempts because other processes took them first; try again"
+    )]
+    Contended,
     /// A system call failed.
     #[error(transparent)]
-    Failed(#[from] Failure),
+    Failed(#[from] VolumeIoError),
 }
 
 /// A loop device backed by an image. It stays attached as long as this value or a mount uses it.
@@ -64,7 +66,7 @@ impl LoopDevice {
     }
 
     /// Finds the loop device backed by `image`, if any.
-    pub(crate) fn find(image: &Path) -> Result<Option<Self>, Failure> {
+    pub(crate) fn find(image: &Path) -> Result<Option<Self>, VolumeIoError> {
         let wanted = fs::metadata(image).map_err(failed("stat", image))?;
         for name in attached_devices()? {
             // Open read-only: some devices are read-only, and udev probes every device that was opened for
@@ -88,7 +90,7 @@ impl LoopDevice {
         let control = open_node("loop-control", CONTROL_NUMBER, OpenOptions::new().read(true))
             .map_err(AttachError::NoLoopDevices)?;
         let no_devices = |cause: Errno| AttachError::NoLoopDevices(cause.into());
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTACH_ATTEMPTS {
             let number = sys::free_loop_device(&control).map_err(no_devices)?;
             let name = format!("loop{number}");
             let Some(device) = Self::open(&name, OpenOptions::new().read(true).write(true))? else {
@@ -100,11 +102,11 @@ impl LoopDevice {
                 Err(cause) => return Err(failed("attach a loop device to", image)(cause).into()),
             }
         }
-        Err(AttachError::Taken)
+        Err(AttachError::Contended)
     }
 
     /// Opens a loop device by name. Returns `None` if another process has removed it.
-    fn open(name: &str, options: &OpenOptions) -> Result<Option<Self>, Failure> {
+    fn open(name: &str, options: &OpenOptions) -> Result<Option<Self>, VolumeIoError> {
         let path = Path::new("/dev").join(name);
         let open = || {
             let number = device_number(name)?;
@@ -118,8 +120,8 @@ impl LoopDevice {
     }
 
     /// Updates the device's capacity to the current size of its image.
-    pub(crate) fn adopt_size(&self) -> Result<(), Failure> {
-        sys::adopt_size(&self.file).map_err(failed("update the capacity of", &self.path))
+    pub(crate) fn refresh_capacity(&self) -> Result<(), VolumeIoError> {
+        sys::set_loop_capacity(&self.file).map_err(failed("update the capacity of", &self.path))
     }
 }
 
@@ -129,7 +131,7 @@ fn is_gone(cause: &io::Error) -> bool {
 }
 
 /// Lists the names of all loop devices that have a backing file.
-fn attached_devices() -> Result<Vec<String>, Failure> {
+fn attached_devices() -> Result<Vec<String>, VolumeIoError> {
     let all = Path::new("/sys/block");
     let entries = fs::read_dir(all).map_err(failed("list the devices in", all))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());

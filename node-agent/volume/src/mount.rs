@@ -26,7 +26,7 @@ use rustix::mount::{
 };
 use thiserror::Error;
 
-use crate::failure::{Failure, failed};
+use crate::error::{VolumeIoError, failed};
 use crate::loop_device::{AttachError, LoopDevice};
 use crate::sys;
 
@@ -35,8 +35,8 @@ const LOOP_MAJOR: u32 = 7;
 
 /// Number of attempts to unmount a busy volume, and the delay between them. Between fork and exec, a child
 /// process briefly holds all of its parent's open files, including those on a volume.
-const BUSY_ATTEMPTS: usize = 20;
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
+const UNMOUNT_ATTEMPTS: usize = 20;
+const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// An error while mounting, unmounting or operating on a mounted volume.
 #[derive(Debug, Error)]
@@ -48,24 +48,16 @@ pub enum MountError {
     NoExt4,
     /// The image contains no mountable ext4 file system.
     #[error("the file system in {image} is corrupt; check it with `e2fsck -f {image}`")]
-    Damaged {
-        image: PathBuf,
-    },
+    Corrupt { image: PathBuf },
     #[error("another file system is already mounted at {dir}; unmount it first")]
-    Occupied {
-        dir: PathBuf,
-    },
+    Occupied { dir: PathBuf },
     #[error("no volume is mounted at {dir}")]
-    NotMounted {
-        dir: PathBuf,
-    },
+    NotMounted { dir: PathBuf },
     #[error("the volume at {dir} is busy; stop the processes that use it first")]
-    Busy {
-        dir: PathBuf,
-    },
+    Busy { dir: PathBuf },
     /// A system call failed.
     #[error(transparent)]
-    Failed(#[from] Failure),
+    Failed(#[from] VolumeIoError),
 }
 
 /// When an image's disk space is allocated.
@@ -87,18 +79,19 @@ impl Provisioning {
     ///
     /// # Errors
     /// Fails if the disk has too little free space, or its file system doesn't support fallocate(2).
-    pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), Failure> {
+    pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), VolumeIoError> {
         let Self::Thick { reserve_bytes } = self else { return Ok(()) };
         let file = File::options().write(true).open(image).map_err(failed("open", image))?;
         // Check the free space first, because a failed fallocate keeps what it has allocated.
         let disk = fstatvfs(&file).map_err(failed("query the free disk space for", image))?;
-        let taken =
-            rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
+        let taken = rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
         let (needed, free) =
             (size_bytes.saturating_sub(taken), (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes));
         if needed > free {
             let mib = (needed - free).div_ceil(1 << 20);
-            let text = format!("not enough disk space ({mib} MiB more needed); free up space, or disable `limits.thick_volumes`");
+            let text = format!(
+                "not enough disk space ({mib} MiB more needed); free up space, or disable `limits.thick_volumes`"
+            );
             return Err(failed("preallocate", image)(io::Error::new(io::ErrorKind::StorageFull, text)));
         }
         fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes).map_err(failed("preallocate", image))
@@ -107,7 +100,7 @@ impl Provisioning {
 
 /// Space and inode usage of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct FilesystemUsage {
     /// Total capacity for files, slightly less than the image's size.
     pub size_bytes: u64,
     pub used_bytes: u64,
@@ -159,7 +152,7 @@ pub fn mount_as(provisioning: Provisioning, image: &Path, dir: &Path) -> Result<
 /// # Errors
 /// Fails if a process still uses the volume.
 pub fn unmount(dir: &Path) -> Result<(), MountError> {
-    for _ in 0..BUSY_ATTEMPTS {
+    for _ in 0..UNMOUNT_ATTEMPTS {
         // Thaw on every attempt: the volume may have been busy because another thread was freezing it.
         match thaw(dir) {
             Ok(()) => {}
@@ -174,7 +167,7 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
         let _ = sync(dir);
         match rustix::mount::unmount(dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => return Ok(()),
-            Err(Errno::BUSY) => thread::sleep(BUSY_PAUSE),
+            Err(Errno::BUSY) => thread::sleep(UNMOUNT_RETRY_DELAY),
             Err(cause) => return Err(failed("unmount", dir)(cause).into()),
         }
     }
@@ -182,11 +175,11 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
 }
 
 /// Returns the usage of the volume mounted at `dir`, and the disk space that its image occupies.
-pub fn usage(image: &Path, dir: &Path) -> Result<Usage, MountError> {
+pub fn usage(image: &Path, dir: &Path) -> Result<FilesystemUsage, MountError> {
     let (volume, _) = open_volume(dir)?;
     let sizes = fstatvfs(&volume).map_err(failed("query the usage of", dir))?;
     let disk = rustix::fs::stat(image).map_err(failed("stat", image))?;
-    Ok(Usage {
+    Ok(FilesystemUsage {
         size_bytes: sizes.f_blocks * sizes.f_frsize,
         used_bytes: (sizes.f_blocks - sizes.f_bfree) * sizes.f_frsize,
         free_bytes: sizes.f_bavail * sizes.f_frsize,
@@ -209,7 +202,7 @@ pub fn sync(dir: &Path) -> Result<(), MountError> {
 ///
 /// # Errors
 /// Fails if no volume is mounted at `dir`, or on I/O errors.
-pub fn freeze(dir: &Path) -> Result<Frozen, MountError> {
+pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
     let (volume, _) = open_volume(dir)?;
     let holders = holders_of(dir);
     let mut locked = lock(&holders);
@@ -217,7 +210,7 @@ pub fn freeze(dir: &Path) -> Result<Frozen, MountError> {
         Ok(()) | Err(Errno::BUSY) => locked.count += 1,
         Err(cause) => return Err(failed("freeze the volume at", dir)(cause).into()),
     }
-    Ok(Frozen { dir: dir.to_owned(), holders: Arc::clone(&holders), thaws: locked.thaws })
+    Ok(VolumeFreezeGuard { dir: dir.to_owned(), holders: Arc::clone(&holders), thaws: locked.thaws })
 }
 
 /// Thaws the volume mounted at `dir`, regardless of outstanding guards. Does nothing if it isn't frozen.
@@ -228,22 +221,22 @@ pub fn thaw(dir: &Path) -> Result<(), MountError> {
 /// A guard that keeps a volume frozen. Dropping the volume's last guard thaws it.
 #[derive(Debug)]
 #[must_use = "the volume is thawed when this is dropped"]
-pub struct Frozen {
+pub struct VolumeFreezeGuard {
     /// The mount point. An open descriptor would keep the volume from being unmounted.
     pub(crate) dir: PathBuf,
     holders: Arc<Mutex<FreezeHolders>>,
     thaws: u64,
 }
 
-impl Frozen {
+impl VolumeFreezeGuard {
     /// Whether the volume has stayed frozen since this guard was created. [`thaw`] and [`unmount`] end a
     /// freeze early.
-    pub fn has_held(&self) -> bool {
+    pub fn is_still_frozen(&self) -> bool {
         lock(&self.holders).thaws == self.thaws
     }
 }
 
-impl Drop for Frozen {
+impl Drop for VolumeFreezeGuard {
     fn drop(&mut self) {
         let mut holders = lock(&self.holders);
         if holders.thaws == self.thaws {
@@ -318,7 +311,7 @@ pub(crate) fn mount_detached(
     match detached("ext4", Some(&device.path), &options) {
         Err(Errno::NODEV) => Err(MountError::NoExt4),
         Err(Errno::INVAL | Errno::UCLEAN | Errno::BADMSG) => {
-            Err(MountError::Damaged { image: image.to_owned() })
+            Err(MountError::Corrupt { image: image.to_owned() })
         }
         result => Ok(result.map_err(failed("mount the file system in", image))?),
     }

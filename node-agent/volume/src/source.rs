@@ -18,17 +18,17 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::Summary;
-use crate::blocks::Blocks;
+use crate::VolumeRoundStats;
+use crate::blocks::BlockSet;
+use crate::checksums::{SentChecksums, matching_ranges};
 use crate::counters::Sectors;
-use crate::failure::{Failure, failed};
-use crate::image_reader::{ImageReader, forget_cached};
+use crate::error::{VolumeIoError, failed};
+use crate::extents::Extents;
+use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::loop_device::LoopDevice;
-use crate::mount::{Frozen, MountError, open_volume, sync};
-use crate::pieces::Pieces;
-use crate::stream::{Record, RecordWriter};
-use crate::sums::{SentSums, find_same};
-use crate::tracker::{Activity, BUFFER_KIB, TrackError, Tracker, TrackingGap};
+use crate::mount::{MountError, VolumeFreezeGuard, open_volume, sync};
+use crate::stream::{RecordWriter, StreamRecord};
+use crate::tracker::{Activity, TRACE_BUFFER_KIB, TrackError, TrackingGap, WriteTracker};
 
 /// An error while sending a volume.
 #[derive(Debug, Error)]
@@ -38,77 +38,70 @@ pub enum SendError {
     Mount(#[from] MountError),
     /// The volume mounted at the directory is not backed by the image.
     #[error("the volume mounted at {dir} is not, or is no longer, backed by {image}")]
-    OtherVolume {
-        image: PathBuf,
-        dir: PathBuf,
-    },
+    OtherVolume { image: PathBuf, dir: PathBuf },
     /// The final round was requested with the freeze guard of a different volume.
     #[error("the volume at {dir} is not frozen")]
-    NotFrozen {
-        dir: PathBuf,
-    },
+    NotFrozen { dir: PathBuf },
     #[error("failed to track writes to the volume")]
     Track(#[from] TrackError),
     /// The image could not be read.
     #[error(transparent)]
-    Failed(#[from] Failure),
+    Failed(#[from] VolumeIoError),
     /// Writing to the stream failed.
     #[error("failed to send the volume")]
     Send(#[source] io::Error),
     /// The image was modified while it had to stay unchanged, so the copy may be inconsistent.
     #[error("volume image {image} was modified while it was being sent")]
-    Written {
-        image: PathBuf,
-    },
+    Modified { image: PathBuf },
     /// An earlier round failed, so the receiver's state is unknown.
     #[error("an earlier round of this volume transfer failed; restart the transfer")]
-    Spent,
+    Poisoned,
 }
 
 /// Sends an unmounted volume in a single round, skipping the chunks that match the receiver's checksums
-/// `sums` (see [`Source::skip`]).
+/// `sums` (see [`BlockSender::resync`]).
 ///
 /// # Errors
 /// Fails if the image can't be read or is modified meanwhile (for example by mounting it), or if writing to
 /// `out` fails.
-pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<Summary, SendError> {
+pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<VolumeRoundStats, SendError> {
     let image = File::open(path).map_err(failed("open", path))?;
     let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("stat", path));
     let before = written()?;
     let size_bytes = image.metadata().map_err(failed("stat", path))?.len();
-    let mut all = Blocks::default();
+    let mut all = BlockSet::default();
     all.insert(0..size_bytes);
-    find_same(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
+    matching_ranges(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
     let mut out = RecordWriter::new(out);
-    out.write(Record::Start { round: 0, size_bytes }).map_err(SendError::Send)?;
+    out.write(StreamRecord::Start { round: 0, size_bytes }).map_err(SendError::Send)?;
     let mut reader = ImageReader::new(&image, path, size_bytes);
     while let Some(record) = reader.next(&all)? {
         out.write(record).map_err(SendError::Send)?;
     }
     if written()? != before {
-        return Err(SendError::Written { image: path.to_owned() });
+        return Err(SendError::Modified { image: path.to_owned() });
     }
     out.finish(true).map_err(SendError::Send)
 }
 
-/// Sends a mounted volume in rounds. After a failed round it is unusable until [`Source::skip`] is called. It
+/// Sends a mounted volume in rounds. After a failed round it is unusable until [`BlockSender::resync`] is called. It
 /// doesn't keep the volume from being unmounted.
 #[derive(Debug)]
-pub struct Source {
+pub struct BlockSender {
     path: PathBuf,
     dir: PathBuf,
     image: File,
     /// Device number of the tracked loop device.
-    number: u64,
-    tracker: Tracker,
+    device_number: u64,
+    tracker: WriteTracker,
     on_gap: GapHandler,
     /// The device's counters when its changes were last collected.
     collected_at: Sectors,
-    sent: SentSums,
+    sent: SentChecksums,
     /// Blocks that are missing or outdated at the receiver.
-    left: Blocks,
+    dirty: BlockSet,
     rounds: u64,
-    spent: bool,
+    poisoned: bool,
 }
 
 struct GapHandler(Box<dyn Fn(TrackingGap) + Send>);
@@ -119,36 +112,36 @@ impl fmt::Debug for GapHandler {
     }
 }
 
-impl Source {
+impl BlockSender {
     /// Starts tracking writes to the volume `image`, which is mounted at `dir`. Reads no data yet.
     ///
     /// # Errors
     /// Fails if `image` isn't mounted at `dir`, or the kernel doesn't support write tracking.
     pub fn open(image: &Path, dir: &Path) -> Result<Self, SendError> {
-        Self::open_with_buffer(image, dir, BUFFER_KIB)
+        Self::open_with_buffer(image, dir, TRACE_BUFFER_KIB)
     }
 
     fn open_with_buffer(path: &Path, dir: &Path, buffer_kib: u32) -> Result<Self, SendError> {
-        let (_, number) = open_volume(dir)?;
-        if LoopDevice::find(path)?.is_none_or(|device| device.number != number) {
+        let (_, device_number) = open_volume(dir)?;
+        if LoopDevice::find(path)?.is_none_or(|device| device.number != device_number) {
             return Err(SendError::OtherVolume { image: path.to_owned(), dir: dir.to_owned() });
         }
         let image = File::open(path).map_err(failed("open", path))?;
-        let tracker = Tracker::start(number, buffer_kib)?;
-        let mut left = Blocks::default();
-        left.insert(0..image.metadata().map_err(failed("stat", path))?.len());
+        let tracker = WriteTracker::start(device_number, buffer_kib)?;
+        let mut dirty = BlockSet::default();
+        dirty.insert(0..image.metadata().map_err(failed("stat", path))?.len());
         Ok(Self {
             path: path.to_owned(),
             dir: dir.to_owned(),
             image,
-            number,
+            device_number,
             tracker,
             on_gap: GapHandler(Box::new(drop)),
             collected_at: Sectors::default(),
-            sent: SentSums::default(),
-            left,
+            sent: SentChecksums::default(),
+            dirty,
             rounds: 0,
-            spent: false,
+            poisoned: false,
         })
     }
 
@@ -159,20 +152,20 @@ impl Source {
         Self { on_gap: GapHandler(Box::new(handler)), ..self }
     }
 
-    /// Restarts the transfer against a replica that has the checksums `sums` (from [`SecondCopy::begin`]).
+    /// Restarts the transfer against a replica that has the checksums `sums` (from [`LocalReplica::start_resync`]).
     /// The next round is number 0 and sends only the chunks that differ, plus any blocks written from now on.
     ///
     /// # Errors
     /// Fails if the image can't be read.
     ///
-    /// [`SecondCopy::begin`]: crate::SecondCopy::begin
-    pub fn skip(&mut self, sums: &[u64]) -> Result<(), SendError> {
-        self.spent = true;
+    /// [`LocalReplica::start_resync`]: crate::SecondCopy::begin
+    pub fn resync(&mut self, sums: &[u64]) -> Result<(), SendError> {
+        self.poisoned = true;
         // As in a round, take the list of written blocks first and only then read the image from disk.
         let (size_bytes, _) = self.take_changes(Activity::Live)?;
-        self.sent = SentSums::of_list(sums);
+        self.sent = SentChecksums::from_list(sums);
         self.compare(size_bytes)?;
-        (self.rounds, self.spent) = (0, false);
+        (self.rounds, self.poisoned) = (0, false);
         Ok(())
     }
 
@@ -183,8 +176,8 @@ impl Source {
     pub fn pending(&mut self) -> Result<u64, SendError> {
         sync(&self.dir)?;
         let size_bytes = self.collect(Activity::Live)?;
-        let (mut pieces, mut bytes) = (Pieces::new(&self.image, size_bytes), 0);
-        while let Some(piece) = pieces.next(&self.left).map_err(failed("find holes in", &self.path))? {
+        let (mut pieces, mut bytes) = (Extents::new(&self.image, size_bytes), 0);
+        while let Some(piece) = pieces.next(&self.dirty).map_err(failed("find holes in", &self.path))? {
             bytes += piece.data_bytes();
         }
         Ok(bytes)
@@ -192,32 +185,36 @@ impl Source {
 
     /// Sends one round, stopping early when `goes_on` returns false; it is called before each record of at
     /// most 1 MiB. Unsent blocks carry over to the next round. Only writes that have reached the image are
-    /// included, so call [`Source::pending`] first.
+    /// included, so call [`BlockSender::pending`] first.
     ///
     /// # Errors
     /// Fails if the image can't be read, or writing to `out` fails.
     pub fn send_while(
         &mut self,
         out: &mut impl Write,
-        goes_on: &dyn Fn() -> bool,
-    ) -> Result<Summary, SendError> {
-        self.round(out, goes_on, Activity::Live)
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<VolumeRoundStats, SendError> {
+        self.round(out, should_continue, Activity::Live)
     }
 
     /// Sends the final round of a frozen volume, after which the receiver has exactly the same files. Free
     /// blocks may still differ, because ext4 can discard them later.
     ///
     /// # Errors
-    /// As for [`Source::send_while`], and if `frozen` belongs to another volume or this volume was thawed and
+    /// As for [`BlockSender::send_while`], and if `frozen` belongs to another volume or this volume was thawed and
     /// written to.
-    pub fn send_rest(&mut self, out: &mut impl Write, frozen: &Frozen) -> Result<Summary, SendError> {
+    pub fn send_final(
+        &mut self,
+        out: &mut impl Write,
+        frozen: &VolumeFreezeGuard,
+    ) -> Result<VolumeRoundStats, SendError> {
         if frozen.dir != self.dir {
             return Err(SendError::NotFrozen { dir: self.dir.clone() });
         }
         self.round(out, &|| true, Activity::Frozen)
     }
 
-    /// Whether the image is still exactly what [`Source::send_rest`] sent, including free blocks, judging by
+    /// Whether the image is still exactly what [`BlockSender::send_final`] sent, including free blocks, judging by
     /// the device's counters alone.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
@@ -228,58 +225,59 @@ impl Source {
     /// detect.
     pub fn lose_pending_writes(&mut self) -> Result<(), SendError> {
         self.pending()?;
-        self.left = Blocks::default();
+        self.dirty = BlockSet::default();
         Ok(())
     }
 
     fn round(
         &mut self,
         out: &mut impl Write,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
         activity: Activity,
-    ) -> Result<Summary, SendError> {
-        if self.spent {
-            return Err(SendError::Spent);
+    ) -> Result<VolumeRoundStats, SendError> {
+        if self.poisoned {
+            return Err(SendError::Poisoned);
         }
         let size_bytes = self.collect(activity)?;
-        self.spent = true;
-        forget_cached(&self.image, &self.path, None)?;
-        let (mut out, start) = (RecordWriter::new(out), Record::Start { round: self.rounds, size_bytes });
-        self.sent.note(start);
+        self.poisoned = true;
+        drop_page_cache(&self.image, &self.path, None)?;
+        let (mut out, start) =
+            (RecordWriter::new(out), StreamRecord::Start { round: self.rounds, size_bytes });
+        self.sent.update(start);
         out.write(start).map_err(SendError::Send)?;
-        self.send_pieces(size_bytes, &mut out, goes_on)?;
+        self.send_extents(size_bytes, &mut out, should_continue)?;
         let complete = activity == Activity::Frozen;
         // Any process can thaw a file system, and the copy would then be torn.
         if complete && self.tracker.counters()?.sectors.written != self.collected_at.written {
-            return Err(SendError::Written { image: self.path.clone() });
+            return Err(SendError::Modified { image: self.path.clone() });
         }
         let summary = out.finish(complete).map_err(SendError::Send)?;
         self.rounds += 1;
-        self.spent = false;
+        self.poisoned = false;
         Ok(summary)
     }
 
     /// Adds the newly written blocks to the set of blocks to send, and returns the image's size.
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
-        let was_spent = std::mem::replace(&mut self.spent, true);
+        let was_spent = std::mem::replace(&mut self.poisoned, true);
         let (size_bytes, gap) = self.take_changes(activity)?;
         if let Some(gap) = gap {
             (self.on_gap.0)(gap);
             self.compare(size_bytes)?;
         }
-        self.spent = was_spent;
+        self.poisoned = was_spent;
         Ok(size_bytes)
     }
 
     /// Takes the tracked changes. Fails if the volume was remounted on a different loop device, which isn't
     /// tracked.
     fn take_changes(&mut self, activity: Activity) -> Result<(u64, Option<TrackingGap>), SendError> {
-        if open_volume(&self.dir)?.1 != self.number {
+        if open_volume(&self.dir)?.1 != self.device_number {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
         }
         let changes = self.tracker.take(activity)?;
-        self.left.merge(&changes.blocks);
+        self.dirty.merge(&changes.blocks);
         self.collected_at = changes.counters;
         // Read the size last: if the image has grown since, writes to the new part are reported later.
         Ok((self.image.metadata().map_err(failed("stat", &self.path))?.len(), changes.gap))
@@ -287,26 +285,26 @@ impl Source {
 
     /// Recomputes from checksums which blocks the receiver lacks. Reads the whole image.
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
-        let same = find_same(&self.image, &self.path, size_bytes, &self.sent.list())?;
-        self.left.insert(0..size_bytes);
-        same.into_iter().for_each(|part| self.left.remove(part));
+        let same = matching_ranges(&self.image, &self.path, size_bytes, &self.sent.list())?;
+        self.dirty.insert(0..size_bytes);
+        same.into_iter().for_each(|part| self.dirty.remove(part));
         Ok(())
     }
 
-    fn send_pieces(
+    fn send_extents(
         &mut self,
         size_bytes: u64,
         out: &mut RecordWriter<impl Write>,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<(), SendError> {
         let mut reader = ImageReader::new(&self.image, &self.path, size_bytes);
-        while goes_on()
-            && let Some(record) = reader.next(&self.left)?
+        while should_continue()
+            && let Some(record) = reader.next(&self.dirty)?
         {
-            self.sent.note(record);
+            self.sent.update(record);
             out.write(record).map_err(SendError::Send)?;
         }
-        self.left.remove(0..reader.at());
+        self.dirty.remove(0..reader.offset());
         Ok(())
     }
 }

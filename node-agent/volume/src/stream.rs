@@ -19,8 +19,8 @@ use std::ops::Range;
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 
-use crate::Summary;
-use crate::blocks::in_memory;
+use crate::VolumeRoundStats;
+use crate::blocks::to_usize;
 
 /// Maximum data length of one record.
 pub(crate) const DATA_BYTES_MAX: u64 = 1 << 20;
@@ -45,7 +45,9 @@ pub enum StreamError {
         bytes: u64,
     },
     /// A record has an unknown kind.
-    #[error("unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an unsupported format version")]
+    #[error(
+        "unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an unsupported format version"
+    )]
     Unknown {
         /// Stream offset of the record.
         bytes: u64,
@@ -57,14 +59,12 @@ pub enum StreamError {
         bytes: u64,
     },
     #[error("volume stream record of {data_bytes} bytes exceeds the maximum of {DATA_BYTES_MAX} bytes")]
-    TooLong {
-        data_bytes: u64,
-    },
+    TooLong { data_bytes: u64 },
 }
 
 /// One record of a volume stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Record<'a> {
+pub(crate) enum StreamRecord<'a> {
     /// Starts a round and sets the image's size.
     Start { round: u64, size_bytes: u64 },
     /// Block data at an offset in the image.
@@ -75,7 +75,7 @@ pub(crate) enum Record<'a> {
     End { complete: bool },
 }
 
-impl<'a> Record<'a> {
+impl<'a> StreamRecord<'a> {
     /// Returns the byte range of the image that the record covers, or `None` for start and end records and
     /// for ranges that overflow.
     pub(crate) fn range(self) -> Option<Range<u64>> {
@@ -111,15 +111,15 @@ impl<'a> Record<'a> {
 pub(crate) struct RecordWriter<W> {
     out: W,
     sums: Checksums,
-    summary: Summary,
+    summary: VolumeRoundStats,
 }
 
 impl<W: Write> RecordWriter<W> {
     pub(crate) fn new(out: W) -> Self {
-        Self { out, sums: Checksums::default(), summary: Summary::default() }
+        Self { out, sums: Checksums::default(), summary: VolumeRoundStats::default() }
     }
 
-    pub(crate) fn write(&mut self, record: Record<'_>) -> io::Result<()> {
+    pub(crate) fn write(&mut self, record: StreamRecord<'_>) -> io::Result<()> {
         let (numbers, data) = record.encode();
         let mut header = encode_numbers(numbers);
         let checksum = self.sums.of(&header, data);
@@ -131,8 +131,8 @@ impl<W: Write> RecordWriter<W> {
     }
 
     /// Writes the end record and flushes the stream.
-    pub(crate) fn finish(mut self, complete: bool) -> io::Result<Summary> {
-        self.write(Record::End { complete })?;
+    pub(crate) fn finish(mut self, complete: bool) -> io::Result<VolumeRoundStats> {
+        self.write(StreamRecord::End { complete })?;
         self.out.flush()?;
         Ok(self.summary)
     }
@@ -144,7 +144,7 @@ pub(crate) struct RecordReader<R> {
     sums: Checksums,
     /// Buffer large enough for the data of the longest record.
     buffer: Vec<u8>,
-    pub(crate) summary: Summary,
+    pub(crate) summary: VolumeRoundStats,
 }
 
 impl<R: Read> RecordReader<R> {
@@ -152,12 +152,12 @@ impl<R: Read> RecordReader<R> {
         Self {
             source,
             sums: Checksums::default(),
-            buffer: vec![0; in_memory(DATA_BYTES_MAX)],
-            summary: Summary::default(),
+            buffer: vec![0; to_usize(DATA_BYTES_MAX)],
+            summary: VolumeRoundStats::default(),
         }
     }
 
-    pub(crate) fn next(&mut self) -> Result<Record<'_>, StreamError> {
+    pub(crate) fn next(&mut self) -> Result<StreamRecord<'_>, StreamError> {
         let bytes = self.summary.stream_bytes;
         let mut header = [0; HEADER_BYTES];
         fill(&mut self.source, &mut header, bytes)?;
@@ -166,7 +166,7 @@ impl<R: Read> RecordReader<R> {
         let data = &mut self.buffer[..length];
         fill(&mut self.source, data, bytes)?;
         let computed = self.sums.of(&header, data);
-        let record = Record::decode(numbers, data).ok_or(StreamError::Unknown { bytes })?;
+        let record = StreamRecord::decode(numbers, data).ok_or(StreamError::Unknown { bytes })?;
         if computed != sent {
             return Err(StreamError::Checksum { bytes });
         }
@@ -175,17 +175,17 @@ impl<R: Read> RecordReader<R> {
     }
 }
 
-impl Summary {
-    fn count(&mut self, record: Record<'_>) {
+impl VolumeRoundStats {
+    fn count(&mut self, record: StreamRecord<'_>) {
         self.stream_bytes += HEADER_BYTES as u64;
         match record {
-            Record::Data { data, .. } => {
+            StreamRecord::Data { data, .. } => {
                 self.data_bytes += data.len() as u64;
                 self.stream_bytes += data.len() as u64;
             }
             // Hole lengths are untrusted and could overflow.
-            Record::Hole { bytes, .. } => self.hole_bytes = self.hole_bytes.saturating_add(bytes),
-            Record::Start { .. } | Record::End { .. } => {}
+            StreamRecord::Hole { bytes, .. } => self.hole_bytes = self.hole_bytes.saturating_add(bytes),
+            StreamRecord::Start { .. } | StreamRecord::End { .. } => {}
         }
     }
 }
@@ -194,7 +194,7 @@ fn data_length(data_bytes: u64) -> Result<usize, StreamError> {
     if data_bytes > DATA_BYTES_MAX {
         Err(StreamError::TooLong { data_bytes })
     } else {
-        Ok(in_memory(data_bytes))
+        Ok(to_usize(data_bytes))
     }
 }
 
@@ -250,16 +250,16 @@ mod tests {
 
     use super::*;
 
-    const RECORDS: [Record<'static>; 5] = [
-        Record::Start { round: 3, size_bytes: 1 << 30 },
-        Record::Data { offset: 4096, data: b"one" },
-        Record::Data { offset: 8192, data: b"two" },
-        Record::Hole { offset: 0, bytes: 4096 },
-        Record::End { complete: true },
+    const RECORDS: [StreamRecord<'static>; 5] = [
+        StreamRecord::Start { round: 3, size_bytes: 1 << 30 },
+        StreamRecord::Data { offset: 4096, data: b"one" },
+        StreamRecord::Data { offset: 8192, data: b"two" },
+        StreamRecord::Hole { offset: 0, bytes: 4096 },
+        StreamRecord::End { complete: true },
     ];
 
     /// Encodes records as one stream and returns the bytes of each record separately.
-    fn written(records: &[Record<'_>]) -> Vec<Vec<u8>> {
+    fn encode_records(records: &[StreamRecord<'_>]) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         let mut writer = RecordWriter::new(&mut out);
         let mut ends = vec![0];
@@ -284,26 +284,28 @@ mod tests {
     /// Reads a whole round, ignoring its content.
     fn read_all(stream: &[u8]) -> Result<(), StreamError> {
         let mut reader = RecordReader::new(stream);
-        while !matches!(reader.next()?, Record::End { .. }) {}
+        while !matches!(reader.next()?, StreamRecord::End { .. }) {}
         Ok(())
     }
 
     #[test]
-    fn the_same_content_makes_the_same_stream() {
-        let other =
-            [Record::Start { round: 4, size_bytes: 1 << 30 }, Record::Hole { offset: 4096, bytes: 4096 }];
-        let (one, other) = (written(&RECORDS), written(&[&other[..], &RECORDS[2..]].concat()));
+    fn identical_records_encode_identically() {
+        let other = [
+            StreamRecord::Start { round: 4, size_bytes: 1 << 30 },
+            StreamRecord::Hole { offset: 4096, bytes: 4096 },
+        ];
+        let (one, other) = (encode_records(&RECORDS), encode_records(&[&other[..], &RECORDS[2..]].concat()));
         assert!(one[2] == other[2] && one[3] == other[3] && one[4] != other[4]);
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        assert!(is_accepted(&written(&RECORDS).concat()).unwrap());
+    fn records_round_trip() {
+        assert!(is_accepted(&encode_records(&RECORDS).concat()).unwrap());
     }
 
     #[test]
-    fn missing_repeated_and_reordered_records_are_noticed() {
-        let good = written(&RECORDS);
+    fn detects_missing_repeated_and_reordered_records() {
+        let good = encode_records(&RECORDS);
         for order in [&[0, 2, 3, 4][..], &[0, 1, 1, 2, 3, 4], &[0, 2, 1, 3, 4], &[1, 2, 3, 4], &[0, 1, 2, 4]]
         {
             let stream: Vec<u8> = order.iter().flat_map(|at| good[*at].clone()).collect();
@@ -312,23 +314,23 @@ mod tests {
     }
 
     #[test]
-    fn a_giant_record_is_refused_before_memory_is_taken() {
+    fn oversized_record_is_rejected_before_allocation() {
         let header = encode_numbers([DATA, 0, u64::MAX]);
         assert!(matches!(RecordReader::new(&header[..]).next(), Err(StreamError::TooLong { .. })));
     }
 
     proptest! {
         #[test]
-        fn every_changed_bit_is_noticed(at: prop::sample::Index, bit in 0..8_u32) {
-            let mut stream = written(&RECORDS).concat();
+        fn detects_any_bit_flip(at: prop::sample::Index, bit in 0..8_u32) {
+            let mut stream = encode_records(&RECORDS).concat();
             let at = at.index(stream.len());
             stream[at] ^= 1_u8 << bit;
             prop_assert!(is_accepted(&stream).is_err());
         }
 
         #[test]
-        fn every_cut_is_noticed(at: prop::sample::Index) {
-            let stream = written(&RECORDS).concat();
+        fn detects_any_truncation(at: prop::sample::Index) {
+            let stream = encode_records(&RECORDS).concat();
             let truncated = matches!(is_accepted(&stream[..at.index(stream.len())]), Err(StreamError::Truncated { .. }));
             prop_assert!(truncated);
         }

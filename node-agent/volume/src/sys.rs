@@ -90,7 +90,7 @@ fn no_info() -> LoopInfo {
 }
 
 /// Updates a loop device's capacity to the current size of its backing file.
-pub(crate) fn adopt_size(device: &File) -> Result<()> {
+pub(crate) fn set_loop_capacity(device: &File) -> Result<()> {
     // SAFETY: LOOP_SET_CAPACITY takes no argument.
     unsafe { ioctl(device, LOOP_SET_CAPACITY, null_mut()) }.map(drop)
 }

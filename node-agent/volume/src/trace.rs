@@ -30,7 +30,7 @@ pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// A completed request that changed the device's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct BlockRequest {
     pub(crate) sectors: Range<u64>,
     /// Whether the request is a discard. All others, including write-zeroes, count as writes, as in the
     /// device's counters.
@@ -40,7 +40,7 @@ pub(crate) struct Request {
 /// Records a device's completed requests until dropped. Dropping it waits for RCU grace periods, which takes
 /// tens of milliseconds.
 #[derive(Debug)]
-pub(crate) struct Trace {
+pub(crate) struct BlockTrace {
     pipe: File,
     /// The start of a line whose end hasn't been read yet.
     unparsed: Vec<u8>,
@@ -82,7 +82,7 @@ fn lock_instances(tracefs: &OwnedFd, operation: FlockOperation) -> io::Result<Ow
     Ok(instances)
 }
 
-impl Trace {
+impl BlockTrace {
     /// Starts recording all requests of a device except reads, into a ring buffer of `buffer_kib` per CPU.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> io::Result<Self> {
         remove_stale_traces()?;
@@ -106,7 +106,7 @@ impl Trace {
 
     /// Calls `each` for every request recorded since the last call. Other lines, such as overrun notices, are
     /// skipped: the device's counters reveal every loss, reported or not.
-    pub(crate) fn drain(&mut self, each: impl FnMut(Request)) -> io::Result<()> {
+    pub(crate) fn drain(&mut self, each: impl FnMut(BlockRequest)) -> io::Result<()> {
         match self.pipe.read_to_end(&mut self.unparsed) {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
             Ok(_) | Err(_) => {}
@@ -142,12 +142,16 @@ impl Instance {
     fn open(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let path = format!("{}/{name}", self.path);
         let opened = openat(&self.tracefs, &path, flags | OFlags::CLOEXEC, Mode::empty());
-        opened.map(File::from).map_err(|cause| io::Error::new(cause.kind(), format!("failed to open {path}: {cause}")))
+        opened
+            .map(File::from)
+            .map_err(|cause| io::Error::new(cause.kind(), format!("failed to open {path}: {cause}")))
     }
 
     fn set(&self, name: &str, value: &str) -> io::Result<()> {
         let written = self.open(name, OFlags::WRONLY)?.write_all(value.as_bytes());
-        written.map_err(|cause| io::Error::new(cause.kind(), format!("failed to set {name} to {value}: {cause}")))
+        written.map_err(|cause| {
+            io::Error::new(cause.kind(), format!("failed to set {name} to {value}: {cause}"))
+        })
     }
 }
 
@@ -162,13 +166,13 @@ impl Drop for Instance {
 }
 
 /// Parses `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no sectors, and yields nothing.
-fn parse(line: &str) -> Option<Request> {
+fn parse(line: &str) -> Option<BlockRequest> {
     let (head, tail) = line.split_once(" () ")?;
     let (first, rest) = tail.split_once(" + ")?;
     let (first, count): (u64, u32) = (first.parse().ok()?, rest.split(' ').next()?.parse().ok()?);
     let end =
         first.checked_add(count.into()).filter(|end| *end > first && *end <= u64::MAX / SECTOR_BYTES)?;
-    Some(Request { sectors: first..end, is_discard: head.rsplit(' ').next()?.contains('D') })
+    Some(BlockRequest { sectors: first..end, is_discard: head.rsplit(' ').next()?.contains('D') })
 }
 
 #[cfg(test)]
@@ -176,8 +180,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_old_and_new_kernels_are_parsed() {
-        let request = |sectors, is_discard| Some(Request { sectors, is_discard });
+    fn parses_old_and_new_kernel_formats() {
+        let request = |sectors, is_discard| Some(BlockRequest { sectors, is_discard });
         for (line, expected) in [
             ("block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]", request(2048..2056, false)),
             ("block_rq_complete: 7,0 FWFSM () 16 + 8 [0]", request(16..24, false)),
@@ -194,7 +198,7 @@ mod tests {
 
     #[test]
     fn only_abandoned_instances_are_removed() {
-        let live = Trace::start(0, 4).unwrap();
+        let live = BlockTrace::start(0, 4).unwrap();
         // Not a name that `create` hands out, so that no other process can reuse it meanwhile.
         let abandoned = format!("instances/{INSTANCE_PREFIX}abandoned-{}", std::process::id());
         let tracefs = &live.instance.tracefs;

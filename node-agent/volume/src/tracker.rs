@@ -22,12 +22,12 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::blocks::Blocks;
-use crate::counters::{Counters, Reading, Sectors};
-use crate::trace::{SECTOR_BYTES, Trace};
+use crate::blocks::BlockSet;
+use crate::counters::{CounterReading, DeviceCounters, Sectors};
+use crate::trace::{BlockTrace, SECTOR_BYTES};
 
 /// Size of the per-CPU trace ring buffer, which holds about 9,000 records.
-pub(crate) const BUFFER_KIB: u32 = 512;
+pub(crate) const TRACE_BUFFER_KIB: u32 = 512;
 
 /// How often the trace is drained in the background, because a round may take minutes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
@@ -45,7 +45,9 @@ const BASELINE_ATTEMPTS: usize = 1000;
 #[derive(Debug, Error)]
 pub enum TrackError {
     /// The trace instance can't be created or read.
-    #[error("failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING)")]
+    #[error(
+        "failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING)"
+    )]
     Trace(#[source] io::Error),
     /// The device's statistics can't be read.
     #[error("failed to read the I/O counters of the volume's loop device")]
@@ -70,10 +72,10 @@ pub(crate) enum Activity {
     Frozen,
 }
 
-/// The blocks of a device that changed since the last [`Tracker::take`].
+/// The blocks of a device that changed since the last [`WriteTracker::take`].
 #[derive(Debug)]
-pub(crate) struct Changes {
-    pub(crate) blocks: Blocks,
+pub(crate) struct TrackedChanges {
+    pub(crate) blocks: BlockSet,
     /// Set if the audit failed, in which case any other block may have changed too.
     pub(crate) gap: Option<TrackingGap>,
     /// The device's counters. `blocks` covers at least the requests that they include.
@@ -82,13 +84,13 @@ pub(crate) struct Changes {
 
 /// Tracks the writes to a block device until dropped.
 #[derive(Debug)]
-pub(crate) struct Tracker(Arc<Mutex<State>>);
+pub(crate) struct WriteTracker(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    trace: Trace,
-    counters: Counters,
-    blocks: Blocks,
+    trace: BlockTrace,
+    counters: DeviceCounters,
+    blocks: BlockSet,
     /// The device's counters when `tracked` was zero.
     baseline: Sectors,
     tracked: Sectors,
@@ -99,14 +101,14 @@ struct State {
 struct Sample {
     before: Sectors,
     tracked: Sectors,
-    after: Reading,
+    after: CounterReading,
 }
 
-impl Tracker {
+impl WriteTracker {
     /// Starts tracking a device. Every write after this call is reported.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> Result<Self, TrackError> {
-        let counters = Counters::open(device).map_err(TrackError::Counters)?;
-        let trace = Trace::start(device, buffer_kib).map_err(TrackError::Trace)?;
+        let counters = DeviceCounters::open(device).map_err(TrackError::Counters)?;
+        let trace = BlockTrace::start(device, buffer_kib).map_err(TrackError::Trace)?;
         let (blocks, baseline, tracked) = Default::default();
         let mut state = State { trace, counters, blocks, baseline, tracked };
         state.reset_baseline()?;
@@ -117,23 +119,27 @@ impl Tracker {
     }
 
     /// Returns the blocks that changed since the last call, audited against the device's counters.
-    pub(crate) fn take(&self, activity: Activity) -> Result<Changes, TrackError> {
+    pub(crate) fn take(&self, activity: Activity) -> Result<TrackedChanges, TrackError> {
         let mut state = lock(&self.0);
         let (sample, baseline) = (state.audit(activity)?, state.baseline);
         let gap = sample.gap(activity);
         if gap.is_some() {
             state.reset_baseline()?;
         }
-        Ok(Changes { blocks: std::mem::take(&mut state.blocks), gap, counters: baseline + sample.before })
+        Ok(TrackedChanges {
+            blocks: std::mem::take(&mut state.blocks),
+            gap,
+            counters: baseline + sample.before,
+        })
     }
 
     /// Reads the device's counters.
-    pub(crate) fn counters(&self) -> Result<Reading, TrackError> {
+    pub(crate) fn counters(&self) -> Result<CounterReading, TrackError> {
         lock(&self.0).counters.read().map_err(TrackError::Counters)
     }
 }
 
-/// Drains the trace on a background thread. The thread outlives the [`Tracker`], so that a frozen task never
+/// Drains the trace on a background thread. The thread outlives the [`WriteTracker`], so that a frozen task never
 /// waits for the trace to be torn down.
 fn keep_draining(state: &Arc<Mutex<State>>) {
     while Arc::strong_count(state) > 1 {
@@ -162,7 +168,7 @@ impl State {
         let before = self.counters.read().map_err(TrackError::Counters)?.sectors - self.baseline;
         self.drain()?;
         let after = self.counters.read().map_err(TrackError::Counters)?;
-        let after = Reading { sectors: after.sectors - self.baseline, ..after };
+        let after = CounterReading { sectors: after.sectors - self.baseline, ..after };
         Ok(Sample { before, tracked: self.tracked, after })
     }
 
@@ -217,7 +223,7 @@ impl fmt::Display for TrackingGap {
 }
 
 #[cfg(test)]
-impl Tracker {
+impl WriteTracker {
     /// Runs `action` while the trace isn't drained, so that a small buffer overruns.
     pub(crate) fn without_draining(&self, action: impl FnOnce()) {
         let _state = lock(&self.0);
@@ -238,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn audits_pass_only_if_everything_counted_was_tracked() {
+    fn audit_requires_all_counted_sectors() {
         let sectors = |(written, discarded)| Sectors { written, discarded };
         for (activity, before, tracked, after, is_idle, passes, why) in [
             (Frozen, (80, 16), (80, 16), (80, 16), true, true, "equal"),
@@ -252,7 +258,7 @@ mod tests {
             (Live, (80, 16), (88, 16), (96, 16), false, true, "busy"),
             (Live, (80, 16), (72, 16), (96, 16), false, false, "busy, and a write was lost"),
         ] {
-            let after = Reading { sectors: sectors(after), is_idle };
+            let after = CounterReading { sectors: sectors(after), is_idle };
             let sample = Sample { before: sectors(before), tracked: sectors(tracked), after };
             assert_eq!(sample.gap(activity).is_none(), passes, "{why}");
         }

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_tells_mac_and_id_range() {
+    fn ip_determines_mac_and_id_range() {
         let cidr: ClusterCidr = "10.88.0.0/16".parse().unwrap();
         let ip = cidr.host(300).unwrap();
         assert_eq!(ip, Ipv4Addr::new(10, 88, 1, 44));
@@ -124,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_id_range_stays_below_the_invalid_id() {
+    fn last_id_range_does_not_overflow() {
         let cidr: ClusterCidr = "10.88.0.0/16".parse().unwrap();
         let last = cidr.id_base(cidr.host(cidr.hosts()).unwrap()).unwrap();
         assert!(last.checked_add(ID_RANGE).is_some());
     }
 
     #[test]
-    fn services_have_the_range_beside() {
+    fn service_range_is_sibling_cidr() {
         for (tasks, services) in [
             ("10.88.0.0/16", "10.89.0.0/16"),
             ("10.89.0.0/16", "10.88.0.0/16"),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_are_not_hosts() {
+    fn network_and_broadcast_are_not_hosts() {
         let cidr: ClusterCidr = "10.0.0.0/28".parse().unwrap();
         assert_eq!((cidr.host(0), cidr.host(15)), (None, None));
         assert_eq!(cidr.index(Ipv4Addr::new(10, 0, 0, 15)), None);

@@ -1,12 +1,12 @@
 //! Assignments, the desired state of one node, and the reports that the node sends back. An assignment is a
 //! pure function of the replicated state. It is sent in full first, then as diffs chained by generation.
 
-use crate::checkpoint::{CheckpointFigures, CheckpointFile, Subject};
+use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
-use crate::migration::{Figures, Freeze, MigrationPhase, Milestone, Side, Terms};
+use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
-use crate::task::{ContainerStatus, Desired, Exit, Motion, TaskPhase};
+use crate::task::{ContainerStatus, DesiredState, Exit, TaskPhase, TransferPhase};
 use crate::volume::VolumeDir;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ pub struct Assignment {
     /// Checkpoints that the node must take or store.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
     /// Volumes on the node's disk that it must replicate, store as a replica, or delete.
-    pub volumes: BTreeMap<VolumeDir, VolumeDuty>,
+    pub volumes: BTreeMap<VolumeDir, VolumeAction>,
 }
 
 /// The right to run one task at one epoch.
@@ -48,12 +48,12 @@ pub struct TaskAssignment {
     pub revision: u64,
     pub template: Arc<Template>,
     pub ip: Ipv4Addr,
-    pub desired: Desired,
+    pub desired: DesiredState,
     /// The main container's image, if the cluster knows it.
     pub image: Option<ImageAssignment>,
     /// Images of all containers except the main one, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub companion_images: BTreeMap<String, ImageAssignment>,
+    pub secondary_images: BTreeMap<String, ImageAssignment>,
     /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease.
     pub on_node_loss: NodeLossPolicy,
     /// Restart count so far, so that the restart back-off survives a migration.
@@ -65,7 +65,7 @@ pub struct TaskAssignment {
     pub volumes: Vec<VolumeAssignment>,
     /// Whether the task has terminated permanently. It is never restarted at this epoch, whatever remains of
     /// it on the node.
-    pub ended: bool,
+    pub finished: bool,
     /// Whether a user has paused the task. Applies only to the container run that `restarts` identifies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
@@ -88,7 +88,7 @@ pub struct VolumeAssignment {
 
 /// What a node must do with a volume on its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VolumeDuty {
+pub enum VolumeAction {
     /// Delete the volume. A node never deletes a volume for any other reason.
     Discard,
     /// Send the volume's changes to the node that stores its replica.
@@ -98,9 +98,9 @@ pub enum VolumeDuty {
         /// Peer address of the replica's node.
         to: SocketAddr,
         /// The replica's directory on its node.
-        copy: VolumeDir,
+        replica_dir: VolumeDir,
         /// Interval between snapshots, in milliseconds.
-        every_ms: u64,
+        interval_ms: u64,
         /// The consistency group. Volumes of one group are sent as one snapshot.
         group: VolumeDir,
         /// The volume's generation; see [`crate::volume::Volume`].
@@ -120,7 +120,7 @@ pub enum VolumeDuty {
 
 /// What a node reports about the replica of one volume. The reports for a consistency group are sent together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyReport {
+pub struct ReplicaReport {
     /// The replica's directory.
     pub dir: VolumeDir,
     pub outcome: ReplicationOutcome,
@@ -131,15 +131,13 @@ pub struct CopyReport {
 pub enum ReplicationOutcome {
     /// The replica's node has committed a snapshot.
     Stored {
-        /// When the snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeCopy`].
+        /// When the snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeReplica`].
         at_ms: u64,
         /// The volume's generation, if the volume was idle when the snapshot started.
         idle_generation: Option<u64>,
     },
     /// The volume's node failed to send a snapshot.
-    Failed {
-        reason: String,
-    },
+    Failed { reason: String },
 }
 
 /// The source's or the target's part in a migration.
@@ -156,9 +154,9 @@ pub struct MigrationAssignment {
     pub peer: NodeName,
     /// Address of the agent on the other side of the migration.
     pub peer_address: SocketAddr,
-    pub terms: Terms,
+    pub params: MigrationParams,
     /// When the source may freeze the task.
-    pub freeze: Freeze,
+    pub freeze: FreezeTrigger,
     /// Whether the other side's node has been declared lost.
     pub peer_lost: bool,
     /// When the leader aborts or forces the migration, in Unix milliseconds on the leader's clock.
@@ -186,15 +184,15 @@ pub struct ImageAssignment {
     /// Peer addresses of the nodes that have the image.
     pub holders: Vec<SocketAddr>,
     /// The image is no longer needed, so the node deletes it.
-    pub surplus: bool,
+    pub unused: bool,
 }
 
 /// A checkpoint that a node must take or store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointAssignment {
     pub checkpoint: CheckpointName,
-    pub subject: Subject,
-    pub duty: Duty,
+    pub subject: CheckpointSubject,
+    pub action: CheckpointAction,
     /// Peer addresses of the nodes that have the checkpoint file.
     pub holders: Vec<SocketAddr>,
     /// The nodes that are allowed to fetch the checkpoint file.
@@ -203,7 +201,7 @@ pub struct CheckpointAssignment {
 
 /// What a node must do for a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Duty {
+pub enum CheckpointAction {
     /// Take the checkpoint of a task that runs on this node.
     Take {
         /// The task's epoch.
@@ -211,14 +209,12 @@ pub enum Duty {
         /// Whether the task keeps running after the checkpoint. If false, it stays frozen.
         leave_running: bool,
         /// Parameters for the pre-copy of the task's memory.
-        terms: Terms,
+        params: MigrationParams,
         /// Deadline for taking the checkpoint, in Unix milliseconds on the leader's clock.
         deadline_ms: u64,
     },
     /// Store the checkpoint file, and fetch it if it is missing.
-    Keep {
-        file: CheckpointFile,
-    },
+    Keep { file: CheckpointFile },
 }
 
 /// The changes from one assignment to the next. In each map, a `None` value means that the entry was removed.
@@ -236,13 +232,13 @@ pub struct AssignmentDiff {
     pub peers: BTreeMap<NodeName, Option<PeerNode>>,
     pub images: BTreeMap<String, Option<ImageAssignment>>,
     pub checkpoints: BTreeMap<CheckpointName, Option<CheckpointAssignment>>,
-    pub volumes: BTreeMap<VolumeDir, Option<VolumeDuty>>,
+    pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
 }
 
 /// An assignment diff is based on a different generation than the current assignment.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assignment diff is based on generation {base}, but the current generation is {generation}")]
-pub struct WrongBase {
+pub struct GenerationMismatch {
     /// The generation that the diff applies to.
     pub base: u64,
     /// The generation of the current assignment.
@@ -270,9 +266,9 @@ impl Assignment {
     ///
     /// # Errors
     /// Fails, leaving the assignment unchanged, if the diff is based on another generation.
-    pub fn apply(&mut self, diff: AssignmentDiff) -> Result<(), WrongBase> {
+    pub fn apply(&mut self, diff: AssignmentDiff) -> Result<(), GenerationMismatch> {
         if diff.base != self.generation {
-            return Err(WrongBase { base: diff.base, generation: self.generation });
+            return Err(GenerationMismatch { base: diff.base, generation: self.generation });
         }
         self.generation = diff.generation;
         self.position = diff.position;
@@ -339,7 +335,7 @@ pub struct TaskReport {
     pub paused: bool,
     /// How a migration or a checkpoint currently affects the task.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub motion: Motion,
+    pub transfer_phase: TransferPhase,
     /// When the task will be restarted, in Unix milliseconds. Zero if no restart is pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
@@ -359,7 +355,7 @@ impl TaskReport {
             unready: false,
             containers: Vec::new(),
             paused: false,
-            motion: Motion::default(),
+            transfer_phase: TransferPhase::default(),
             retry_ms: 0,
         }
     }
@@ -373,7 +369,7 @@ pub struct MigrationReport {
     pub side: Side,
     pub milestone: Milestone,
     /// The statistics that the reporting side has collected so far.
-    pub figures: Figures,
+    pub stats: MigrationStats,
 }
 
 /// A node's report that it has stored or removed an image.
@@ -393,18 +389,15 @@ pub struct ImageReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointReport {
     pub checkpoint: CheckpointName,
-    pub news: CheckpointNews,
+    pub event: CheckpointEvent,
 }
 
 /// A change in a checkpoint's state on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CheckpointNews {
+pub enum CheckpointEvent {
     /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop stays frozen
     /// until the log records this.
-    Taken {
-        file: CheckpointFile,
-        figures: CheckpointFigures,
-    },
+    Taken { file: CheckpointFile, stats: CheckpointStats },
     /// Taking the checkpoint failed. The task keeps running.
     Failed {
         /// The error message.
@@ -424,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_diff_makes_the_next_assignment() {
+    fn diff_applies_only_to_its_base() {
         let mut old = Assignment { generation: 4, ..Default::default() };
         old.routes.insert(Ipv4Addr::new(10, 88, 0, 1), Ipv4Addr::new(10, 77, 0, 1));
         old.routes.insert(Ipv4Addr::new(10, 88, 0, 2), Ipv4Addr::new(10, 77, 0, 1));
@@ -434,11 +427,11 @@ mod tests {
         assert_eq!(diff.routes.len(), 2);
         old.apply(diff.clone()).unwrap();
         assert_eq!(old, new);
-        assert_eq!(old.apply(diff), Err(WrongBase { base: 4, generation: 5 }));
+        assert_eq!(old.apply(diff), Err(GenerationMismatch { base: 4, generation: 5 }));
     }
 
     #[test]
-    fn a_node_that_joins_is_news_by_itself() {
+    fn new_peer_makes_diff_non_empty() {
         let ip = Ipv4Addr::new(10, 77, 0, 2);
         let peer = PeerNode { peer_address: (ip, 7100).into(), underlay_ip: ip, overlay_ip: ip };
         let old = Assignment::default();

@@ -23,12 +23,12 @@ impl BalancerSettings {
     /// The valid values of `eagerness`.
     pub const EAGERNESS: RangeInclusive<u32> = 1..=5;
     /// The default `eagerness`.
-    pub const USUAL_EAGERNESS: u32 = 3;
+    pub const DEFAULT_EAGERNESS: u32 = 3;
 }
 
 impl Default for BalancerSettings {
     fn default() -> Self {
-        BalancerSettings { mode: BalancerMode::Auto, eagerness: Self::USUAL_EAGERNESS, quiet_hours: None }
+        BalancerSettings { mode: BalancerMode::Auto, eagerness: Self::DEFAULT_EAGERNESS, quiet_hours: None }
     }
 }
 
@@ -107,8 +107,8 @@ impl fmt::Display for QuietHours {
 
 /// A summary of a task's past migrations, from which the balancer computes the cost of the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MigrationRecord {
-    /// [`MigrationRecord::recent`] as of `at_ms`, in thousandths.
+pub struct MigrationHistory {
+    /// [`MigrationHistory::recent`] as of `at_ms`, in thousandths.
     recent_millis: u64,
     /// When the last migration was requested or aborted, in Unix milliseconds.
     at_ms: u64,
@@ -127,7 +127,7 @@ const URGENT_ATTEMPTS: u32 = 3;
 /// Cap on a reported freeze time. Without it, one bogus report would pin the task to its node forever.
 const FREEZE_MAX_MS: u64 = 30_000;
 
-impl MigrationRecord {
+impl MigrationHistory {
     /// The task's recent migration count, which decays with a half-life of one hour. Computed with integers,
     /// so that all schedulers get the same result.
     pub fn recent(&self, now_ms: u64) -> f32 {
@@ -156,18 +156,18 @@ impl MigrationRecord {
     }
 
     /// Records that a migration was requested.
-    pub fn note_request(&mut self, now_ms: u64) {
+    pub fn record_request(&mut self, now_ms: u64) {
         (self.recent_millis, self.at_ms) = ((self.recent_millis(now_ms) + 1000).min(16_000), now_ms);
     }
 
     /// Records that a migration was aborted.
-    pub fn note_failure(&mut self, now_ms: u64) {
+    pub fn record_failure(&mut self, now_ms: u64) {
         (self.recent_millis, self.at_ms) = (self.recent_millis(now_ms), now_ms);
         self.failures = self.failures.saturating_add(1);
     }
 
     /// Records that a migration succeeded.
-    pub fn note_success(&mut self, freeze_ms: u64) {
+    pub fn record_success(&mut self, freeze_ms: u64) {
         (self.freeze_ms, self.failures) = (freeze_ms.min(FREEZE_MAX_MS), 0);
     }
 }
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quiet_hours_may_span_midnight_and_follow_their_time_zone() {
+    fn quiet_hours_handle_midnight_and_time_zones() {
         for (text, utc_hour, is_quiet) in [
             ("09:00-17:00", 9, true),
             ("09:00-17:00", 17, false),
@@ -195,17 +195,17 @@ mod tests {
     }
 
     #[test]
-    fn migrations_fade_and_failures_back_off() {
-        let mut record = MigrationRecord::default();
-        record.note_request(0);
-        record.note_request(0);
+    fn history_decays_and_failures_back_off() {
+        let mut record = MigrationHistory::default();
+        record.record_request(0);
+        record.record_request(0);
         assert_eq!([0, 1, 2, 100].map(|hours| record.recent(hours * HOUR_MS)), [2.0, 1.0, 0.5, 0.0]);
         let backoffs = [(); 7].map(|()| {
-            record.note_failure(0);
+            record.record_failure(0);
             record.backoff_ms(0) / 60_000
         });
         assert_eq!(backoffs, [2, 8, 32, 128, 512, 1440, 1440]);
-        record.note_success(u64::MAX);
+        record.record_success(u64::MAX);
         assert_eq!((record.backoff_ms(0), record.freeze_ms), (0, FREEZE_MAX_MS));
     }
 }

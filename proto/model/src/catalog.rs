@@ -11,14 +11,14 @@ use std::net::Ipv4Addr;
 pub struct Catalog {
     pub services: BTreeMap<WorkloadName, Service>,
     /// Nodes by underlay IP.
-    pub nodes: BTreeMap<Ipv4Addr, Node>,
+    pub nodes: BTreeMap<Ipv4Addr, CatalogNode>,
     /// Index of the last log entry that the catalog reflects.
     pub index: u64,
 }
 
 /// The network view of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct CatalogNode {
     /// The node's overlay IP, in the cluster CIDR.
     pub ip: Ipv4Addr,
     /// The node's WireGuard public key. If empty, traffic to its tasks is not encrypted.
@@ -33,7 +33,7 @@ pub struct Service {
     /// The service IP, which load-balances over the ready tasks.
     pub address: Option<Ipv4Addr>,
     /// The workload's tasks, by slot.
-    pub tasks: BTreeMap<u32, Member>,
+    pub tasks: BTreeMap<u32, ServiceTask>,
     /// The ports that the workload's containers listen on.
     pub ports: Vec<Port>,
     /// How a client's connections are distributed over the tasks.
@@ -42,7 +42,7 @@ pub struct Service {
 
 /// One task behind a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct ServiceTask {
     pub ip: Ipv4Addr,
     /// Whether the task gets new connections: it is not terminating, and is either ready or a fallback while
     /// no task is ready.
@@ -63,18 +63,18 @@ impl Service {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CatalogChange {
     /// Whether this is the full catalog, which replaces all previous state.
-    pub is_whole: bool,
+    pub is_full: bool,
     /// Services that were added or changed. A `None` value means that the service was removed.
     pub services: BTreeMap<WorkloadName, Option<Service>>,
     /// All nodes. Set only if a node was added or has changed.
-    pub nodes: Option<BTreeMap<Ipv4Addr, Node>>,
+    pub nodes: Option<BTreeMap<Ipv4Addr, CatalogNode>>,
 }
 
 impl Catalog {
     /// Applies a catalog update that reflects the log up to `index`.
     pub fn apply(&mut self, change: CatalogChange, index: u64) {
         self.index = index;
-        if change.is_whole {
+        if change.is_full {
             self.services.clear();
         }
         for (name, service) in change.services {

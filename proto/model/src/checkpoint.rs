@@ -10,7 +10,7 @@
 //! another checkpoint depends on it.
 
 use crate::ids::{CheckpointName, Epoch, NodeName, TaskId};
-use crate::migration::Terms;
+use crate::migration::MigrationParams;
 use crate::node::Capabilities;
 use crate::selector::Labels;
 use crate::spec::WorkloadSpec;
@@ -28,12 +28,12 @@ pub struct Checkpoint {
     pub name: CheckpointName,
     /// Describes the checkpointed task. Also stored in the file, so that the file can be restored without
     /// this cluster.
-    pub subject: Subject,
+    pub subject: CheckpointSubject,
     pub phase: CheckpointPhase,
     /// Why taking the checkpoint failed.
     pub failure: Option<String>,
     /// What triggered the checkpoint.
-    pub reason: Origin,
+    pub reason: CheckpointOrigin,
     /// The node that takes the checkpoint, or that first stored it.
     pub node: NodeName,
     /// The task's epoch on `node`.
@@ -41,14 +41,14 @@ pub struct Checkpoint {
     /// Whether the task keeps running after the checkpoint. If false, it stays stopped until it is restored.
     pub leave_running: bool,
     /// Parameters for the pre-copy of the task's memory.
-    pub terms: Terms,
+    pub params: MigrationParams,
     /// Deadline for taking the checkpoint, in Unix milliseconds.
     pub deadline_ms: u64,
     /// When the checkpoint was requested, in Unix milliseconds.
     pub created_ms: u64,
     /// The checkpoint file, once it is complete.
     pub file: Option<CheckpointFile>,
-    pub figures: CheckpointFigures,
+    pub stats: CheckpointStats,
     /// The capabilities that a node needs to restore the checkpoint. `None` means those of the node that took
     /// it.
     pub needs: Option<Box<Capabilities>>,
@@ -60,7 +60,7 @@ pub struct Checkpoint {
 
 /// Describes the task that a checkpoint was taken of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subject {
+pub struct CheckpointSubject {
     pub task: TaskId,
     /// The workload's labels.
     pub labels: Labels,
@@ -88,7 +88,7 @@ pub enum CheckpointPhase {
 
 /// What triggered a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Origin {
+pub enum CheckpointOrigin {
     /// A user requested the checkpoint.
     User,
     /// The workload's periodic checkpoint policy triggered it.
@@ -109,7 +109,7 @@ pub struct CheckpointFile {
 
 /// Statistics collected while a checkpoint was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckpointFigures {
+pub struct CheckpointStats {
     /// Size of the task's memory.
     pub memory_bytes: u64,
     /// Size of memory and files before deduplication against the base and compression.

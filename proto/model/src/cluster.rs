@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_follows_earlier_ones_of_its_cluster() {
+    fn check_follows_rejects_older_or_foreign_log() {
         let at = |cluster, generation, index| LogPosition {
             cluster: ClusterId(cluster),
             generation,

@@ -109,7 +109,7 @@ impl CpuFeatures {
         if self.flags.is_empty() || target.flags.is_empty() {
             return Vec::new();
         }
-        let gone = self.flags.difference(&target.flags).filter(|flag| self.counts(flag));
+        let gone = self.flags.difference(&target.flags).filter(|flag| self.is_user_visible(flag));
         let mut missing: Vec<String> = gone.cloned().collect();
         // A larger XSAVE area is harmless; with a smaller one the kernel can't restore the registers.
         if self.xsave_bytes > target.xsave_bytes && target.xsave_bytes > 0 {
@@ -120,7 +120,7 @@ impl CpuFeatures {
 
     /// Whether user space can depend on a CPU flag. On architectures other than x86, every flag is an
     /// instruction set.
-    fn counts(&self, flag: &str) -> bool {
+    fn is_user_visible(&self, flag: &str) -> bool {
         let x86 = self.flags.contains("fpu");
         !x86 || INSTRUCTIONS.contains(&flag) || FAMILIES.iter().any(|family| flag.starts_with(family))
     }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_may_move_where_all_is_that_it_can_use() {
+    fn target_needs_all_source_features() {
         let old = cpu("fpu sse2 avx2", 832);
         let new = cpu("fpu sse2 avx2 avx512f amx_tile", 2432);
         check(&old, &old, &[]);
@@ -149,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn what_no_program_can_tell_does_not_count() {
+    fn kernel_only_flags_are_ignored() {
         let with = cpu("fpu sse2 md_clear ibrs constant_tsc erms smep arat", 832);
         check(&with, &cpu("fpu sse2", 832), &[]);
     }
 
     #[test]
-    fn what_is_unknown_is_enough() {
+    fn unknown_cpu_is_compatible() {
         let known = cpu("fpu sse2", 832);
         check(&CpuFeatures::default(), &known, &[]);
         check(&known, &CpuFeatures::default(), &[]);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn on_other_machines_every_flag_counts() {
+    fn all_flags_count_on_non_x86() {
         check(&cpu("fp asimd sve", 0), &cpu("fp asimd", 0), &["sve"]);
     }
 }

@@ -11,6 +11,7 @@ pub fn serialize<S: Serializer>(value: &Duration, to: S) -> Result<S::Ok, S::Err
 /// Deserializes a duration from a string such as `1m 30s`.
 pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
-    humantime::parse_duration(&text)
-        .map_err(|_| Error::custom(format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s")))
+    humantime::parse_duration(&text).map_err(|_| {
+        Error::custom(format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s"))
+    })
 }

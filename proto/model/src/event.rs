@@ -9,7 +9,7 @@ pub struct Event {
     pub index: u64,
     /// When the event occurred, in Unix milliseconds on the leader's clock.
     pub at_ms: u64,
-    pub level: Level,
+    pub level: EventLevel,
     /// The object that the event is about, such as `task/redis-0`, `node/node-1` or `migration/m-3`.
     pub object: String,
     /// Machine-readable reason, one CamelCase word.
@@ -42,7 +42,7 @@ pub fn shorten(text: &mut String, max_bytes: usize) {
 
 /// The severity of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Level {
+pub enum EventLevel {
     /// Normal operation.
     Info,
     /// May need an operator's attention.

@@ -22,7 +22,7 @@ pub enum Health {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Probe {
-    pub check: Check,
+    pub check: ProbeCheck,
     /// Interval between probe attempts.
     #[serde(with = "duration")]
     pub interval: Duration,
@@ -47,7 +47,7 @@ impl Probe {
     pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
 
     /// Creates a probe with the default timing and failure threshold.
-    pub fn new(check: Check) -> Probe {
+    pub fn new(check: ProbeCheck) -> Probe {
         Probe {
             check,
             interval: Probe::DEFAULT_INTERVAL,
@@ -61,7 +61,7 @@ impl Probe {
 /// The action that a probe performs. Network probes go from the node to the task's IP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Check {
+pub enum ProbeCheck {
     /// An HTTP GET request, which succeeds on a status from 200 to 399.
     Http {
         port: u16,
@@ -73,9 +73,7 @@ pub enum Check {
         headers: BTreeMap<String, String>,
     },
     /// A TCP connection attempt, which succeeds if the connection is accepted.
-    Tcp {
-        port: u16,
-    },
+    Tcp { port: u16 },
     /// A command that runs in the container, and succeeds if it exits with code 0.
     Exec {
         /// The executable and its arguments.

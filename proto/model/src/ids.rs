@@ -15,39 +15,25 @@ pub enum IdError {
     #[error(
         "{text:?} is not a valid name: must be 1 to {NAME_MAX} characters of a-z, 0-9 and '-', starting and ending with a letter or digit"
     )]
-    Name {
-        text: String,
-    },
+    Name { text: String },
     /// The task id is not of the form `<workload>-<slot>`.
     #[error("invalid task id {text:?}: expected <workload>-<slot>, such as redis-0")]
-    Task {
-        text: String,
-    },
+    Task { text: String },
     /// The migration id is not of the form `m-<number>`.
     #[error("invalid migration id {text:?}: expected m-<number>, such as m-3")]
-    Migration {
-        text: String,
-    },
+    Migration { text: String },
     /// The migration group id is not of the form `g-<number>`.
     #[error("invalid migration group id {text:?}: expected g-<number>, such as g-2")]
-    Group {
-        text: String,
-    },
+    Group { text: String },
     /// The instance id is not of the form `<task>@<epoch>`.
     #[error("invalid instance id {text:?}: expected <task>@<epoch>")]
-    Instance {
-        text: String,
-    },
+    Instance { text: String },
     /// The volume name is not of the form `<task>/<name>`.
     #[error("invalid volume name {text:?}: expected <task>/<name>, such as db-0/data")]
-    Volume {
-        text: String,
-    },
+    Volume { text: String },
     /// The string is not a valid volume directory name.
     #[error("invalid volume directory name {text:?}")]
-    VolumeDir {
-        text: String,
-    },
+    VolumeDir { text: String },
 }
 
 /// Whether `text` is an RFC 1123 label of at most [`NAME_MAX`] bytes.
@@ -249,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_round_trip_or_are_refused() {
+    fn ids_round_trip_and_reject_invalid() {
         for text in ["redis-0", "a-1-22", "x-4294967295"] {
             assert_eq!(text.parse::<TaskId>().unwrap().to_string(), text);
         }
@@ -261,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn labels() {
+    fn labels_follow_rfc_1123() {
         let longest = "a".repeat(NAME_MAX);
         for good in ["a", "a-b", "0", longest.as_str()] {
             assert!(is_label(good), "{good}");

@@ -37,7 +37,7 @@ impl Image {
     }
 
     /// Whether the image's tag now points to another image, or to none.
-    pub fn is_former(&self) -> bool {
+    pub fn is_superseded(&self) -> bool {
         self.reference.contains('@')
     }
 }
@@ -68,7 +68,7 @@ pub fn name(reference: &str) -> &str {
 /// Normalizes an image reference to the short form that `docker` shows, with a tag. `redis`, `library/redis`
 /// and `docker.io/library/redis:latest` all become `redis:latest`. A node's image store applies the same
 /// rule.
-pub fn normalised(reference: &str) -> String {
+pub fn normalized(reference: &str) -> String {
     let path = reference.strip_prefix("docker.io/").unwrap_or(reference);
     let short = path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path);
     // A colon before the last slash belongs to a host's port.
@@ -112,7 +112,7 @@ pub fn repository(reference: &str) -> (String, String) {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_reference_names_a_registry_and_a_repository() {
+    fn reference_splits_into_registry_and_repository() {
         for (reference, host, name) in [
             ("redis:7.2", "docker.io", "library/redis"),
             ("alice/shop@sha256:ab", "docker.io", "alice/shop"),

@@ -3,7 +3,7 @@
 //! Each run has its own revision, so tasks of different runs are never confused.
 
 use crate::duration;
-use crate::update::Failure;
+use crate::update::TaskFailure;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -78,15 +78,15 @@ pub enum ConcurrencyPolicy {
 /// One run of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Run {
+pub struct JobRun {
     /// When the run started, in Unix milliseconds.
-    pub began_ms: u64,
+    pub started_ms: u64,
     /// When the run finished, in Unix milliseconds. `None` while it is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
     /// Why the run failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<Failure>,
+    pub failure: Option<TaskFailure>,
 }
 
 /// Serde support for optional durations, for use with `#[serde(with = ...)]`.
@@ -97,15 +97,15 @@ pub mod optional {
 
     #[derive(Serialize, Deserialize)]
     #[serde(transparent)]
-    struct Item(#[serde(with = "duration")] Duration);
+    struct DurationString(#[serde(with = "duration")] Duration);
 
     /// Serializes an optional duration as a string such as `1m 30s`.
     pub fn serialize<S: Serializer>(value: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-        value.map(Item).serialize(to)
+        value.map(DurationString).serialize(to)
     }
 
     /// Deserializes an optional duration from a string such as `1m 30s`.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-        Ok(Option::<Item>::deserialize(from)?.map(|item| item.0))
+        Ok(Option::<DurationString>::deserialize(from)?.map(|item| item.0))
     }
 }

@@ -9,11 +9,11 @@
 //! `Committed` and `Aborted` are mutually exclusive: the first such entry in the Raft log wins, and cannot be
 //! reversed. All members of a migration group are committed or aborted by a single entry.
 
-mod figures;
-mod terms;
+mod params;
+mod stats;
 
-pub use figures::{Bytes, Figures, Progress, Round, Step};
-pub use terms::{Engine, Freeze, Terms};
+pub use params::{FreezeTrigger, MigrationParams, TrackingEngine};
+pub use stats::{MigrationStats, MigrationStep, PreCopyRound, TransferBytes, TransferStatus};
 
 use crate::ids::{Epoch, GroupId, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ pub struct Migration {
     pub target: NodeName,
     /// The task's epoch on the source. Its epoch on the target is one higher.
     pub epoch: Epoch,
-    pub terms: Terms,
+    pub params: MigrationParams,
     pub phase: MigrationPhase,
     /// Whether pre-copy timed out before converging, and the task is frozen anyway.
     pub forced: bool,
@@ -40,7 +40,7 @@ pub struct Migration {
     /// When each phase was entered, on the leader's clock.
     pub history: Vec<PhaseTime>,
     /// Statistics merged from the reports of both sides.
-    pub figures: Figures,
+    pub stats: MigrationStats,
     /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the migration is
     /// queued.
     pub deadline_ms: Option<u64>,
@@ -63,19 +63,19 @@ impl Migration {
     }
 
     /// Whether the nodes are working on the migration, and memory pages may be in transit.
-    pub fn is_under_way(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         let working = MigrationPhase::Requested < self.phase && self.phase < MigrationPhase::Resumed;
-        working || self.lends()
+        working || self.is_postcopy_pending()
     }
 
     /// Whether memory may be in transit to the target, so there is progress to report.
     pub fn has_progress(&self) -> bool {
-        self.phase.is_transfer() || self.lends()
+        self.phase.is_transfer() || self.is_postcopy_pending()
     }
 
     /// Whether the target owns the task while some of its memory may still exist only on the source.
-    pub fn lends(&self) -> bool {
-        self.terms.is_postcopy() && self.phase.is_between_commit_and_filled()
+    pub fn is_postcopy_pending(&self) -> bool {
+        self.params.is_postcopy() && self.phase.is_between_commit_and_filled()
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
     ];
 
     #[test]
-    fn commit_and_abort_exclude_each_other() {
+    fn commit_and_abort_are_exclusive() {
         for later in ALL {
             assert!(!Aborted.may_become(later));
             assert!(!(Committed <= later && later.may_become(Aborted)));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn states_only_advance() {
+    fn phases_only_advance() {
         for from in ALL {
             for to in ALL {
                 assert!(!from.may_become(to) || to > from, "{from:?} -> {to:?}");
@@ -219,13 +219,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_restored_is_committed() {
+    fn commit_requires_restored() {
         let before: Vec<_> = ALL.into_iter().filter(|from| from.may_become(Committed)).collect();
         assert_eq!(before, [Restored]);
     }
 
     #[test]
-    fn nothing_is_sent_before_the_target_was_prepared() {
+    fn transfer_requires_prepared() {
         for sending in [PreCopy, Converged, Frozen, Restored] {
             assert!(!Requested.may_become(sending) && !Reserved.may_become(sending), "{sending:?}");
         }

@@ -2,9 +2,9 @@
 
 use crate::cpu::CpuFeatures;
 use crate::ids::{NodeName, TaskId};
-use crate::migration::Engine;
-use crate::placement::Counted;
-use crate::resources::Amounts;
+use crate::migration::TrackingEngine;
+use crate::placement::CountedResources;
+use crate::resources::ResourceAmounts;
 use crate::selector::Labels;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 pub struct Node {
     pub name: NodeName,
     /// What the node's agent reported when it last started.
-    pub about: About,
+    pub info: NodeInfo,
     /// The node's own IP in the cluster CIDR.
     pub overlay_ip: Ipv4Addr,
     /// Whether the node is ready or lost. Written by the leader.
@@ -46,9 +46,9 @@ pub struct Node {
     /// the planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_by_drain: Option<BTreeSet<TaskId>>,
-    /// Label changes made by users, which override the agent's labels. `about` holds the merged result.
+    /// Label changes made by users, which override the agent's labels. `info` holds the merged result.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub relabelled: LabelChanges,
+    pub label_overrides: LabelChanges,
     /// Only tasks that tolerate all of these taints run on the node. Written by users.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub taints: BTreeSet<String>,
@@ -59,19 +59,19 @@ pub type LabelChanges = BTreeMap<String, Option<String>>;
 
 impl Node {
     /// Whether new tasks may be placed on the node.
-    pub fn is_open(&self) -> bool {
+    pub fn is_schedulable(&self) -> bool {
         self.liveness == Liveness::Ready && !self.cordoned && !self.draining && !self.disk_pressure
     }
 }
 
 /// What an agent reports about its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct NodeInfo {
     /// Changes with each boot of the machine.
     pub boot_id: String,
     pub labels: Labels,
     /// Total resources available to the node's tasks.
-    pub capacity: Amounts,
+    pub capacity: ResourceAmounts,
     /// The address at which the agent serves other agents and the schedulers.
     pub peer_address: SocketAddr,
     /// The node's VXLAN tunnel endpoint.
@@ -79,12 +79,12 @@ pub struct About {
     pub capabilities: Capabilities,
 }
 
-impl About {
+impl NodeInfo {
     /// Total resources that tasks may reserve. Disk space is unlimited if the agent has not reported a disk
     /// size.
-    pub fn room(&self) -> Amounts {
+    pub fn allocatable(&self) -> ResourceAmounts {
         let disk_bytes = if self.capacity.disk_bytes == 0 { u64::MAX } else { self.capacity.disk_bytes };
-        Amounts { disk_bytes, ..self.capacity }
+        ResourceAmounts { disk_bytes, ..self.capacity }
     }
 }
 
@@ -101,7 +101,7 @@ pub struct Capabilities {
     /// Number of CPUs.
     pub cpus: u32,
     /// The dirty page tracking engines that the node supports as a migration source and target.
-    pub engines: BTreeSet<Engine>,
+    pub engines: BTreeSet<TrackingEngine>,
     pub cpu_features: CpuFeatures,
     /// The host directories that containers may mount. The value is true if the directory has the same
     /// contents on all nodes that offer it.
@@ -109,7 +109,7 @@ pub struct Capabilities {
     pub host_paths: BTreeMap<String, bool>,
     /// Whether the node has a firewall that can enforce network policies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub packet_filter: bool,
+    pub firewall: bool,
     /// The node's WireGuard public key, in base64. If empty, traffic to its tasks is not encrypted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub public_key: String,
@@ -118,8 +118,8 @@ pub struct Capabilities {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mtu: u32,
     /// The counted resources that the node offers, such as `gpu`.
-    #[serde(default, skip_serializing_if = "Counted::is_empty")]
-    pub counted: Counted,
+    #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
+    pub counted: CountedResources,
 }
 
 /// Whether the target's CRIU or kernel version is older than the source's. Only major and minor are compared,
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_matters_of_a_criu_version() {
+    fn versions_compare_by_major_and_minor() {
         for (text, is) in [("4.2.1", (4, 2)), ("CRIU 3.17", (3, 17)), ("Version: 4", (4, 0)), ("", (0, 0))] {
             assert_eq!(release(text), is, "{text}");
         }

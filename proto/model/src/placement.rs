@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Amounts of resources that the scheduler only counts, such as `gpu`.
-pub type Counted = BTreeMap<String, u64>;
+pub type CountedResources = BTreeMap<String, u64>;
 
 /// Node affinity, and affinity and anti-affinity to other workloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -143,7 +143,7 @@ pub struct Quantities {
 /// Resource amounts that can be added, subtracted and compared, such as a node's capacity or its
 /// reservations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Amounts {
+pub struct ResourceAmounts {
     pub cpu_millis: u64,
     pub memory_bytes: u64,
     /// Number of processes and threads.
@@ -153,9 +153,9 @@ pub struct Amounts {
     pub disk_bytes: u64,
 }
 
-impl From<Quantities> for Amounts {
-    fn from(q: Quantities) -> Amounts {
-        Amounts {
+impl From<Quantities> for ResourceAmounts {
+    fn from(q: Quantities) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis: q.cpu.unwrap_or_default().0,
             memory_bytes: q.memory.unwrap_or_default().0,
             pids: q.pids.unwrap_or_default(),
@@ -164,11 +164,11 @@ impl From<Quantities> for Amounts {
     }
 }
 
-impl Amounts {
+impl ResourceAmounts {
     /// Adds `other` to each amount, saturating.
     #[must_use]
-    pub fn plus(self, other: Amounts) -> Amounts {
-        Amounts {
+    pub fn plus(self, other: ResourceAmounts) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis: self.cpu_millis.saturating_add(other.cpu_millis),
             memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
             pids: self.pids.saturating_add(other.pids),
@@ -178,8 +178,8 @@ impl Amounts {
 
     /// Subtracts `other` from each amount, saturating at zero.
     #[must_use]
-    pub fn minus(self, other: Amounts) -> Amounts {
-        Amounts {
+    pub fn minus(self, other: ResourceAmounts) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis: self.cpu_millis.saturating_sub(other.cpu_millis),
             memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
             pids: self.pids.saturating_sub(other.pids),
@@ -188,11 +188,11 @@ impl Amounts {
     }
 
     /// Whether every amount fits into the given capacity.
-    pub fn fits(self, room: Amounts) -> bool {
-        self.cpu_millis <= room.cpu_millis
-            && self.memory_bytes <= room.memory_bytes
-            && self.pids <= room.pids
-            && self.disk_bytes <= room.disk_bytes
+    pub fn fits(self, capacity: ResourceAmounts) -> bool {
+        self.cpu_millis <= capacity.cpu_millis
+            && self.memory_bytes <= capacity.memory_bytes
+            && self.pids <= capacity.pids
+            && self.disk_bytes <= capacity.disk_bytes
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu() {
+    fn parses_cpu_quantities() {
         for (text, millis) in [("250m", 250), ("1", 1000), ("1.5", 1500), ("0.001", 1), ("0", 0)] {
             assert_eq!(text.parse::<CpuMillis>().unwrap().0, millis, "{text}");
         }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn memory() {
+    fn parses_memory_quantities() {
         for (text, bytes) in [("64Mi", 64 << 20), ("1.5Gi", 3 << 29), ("500M", 500_000_000), ("7", 7)] {
             assert_eq!(text.parse::<MemoryBytes>().unwrap().0, bytes, "{text}");
         }
@@ -224,7 +224,7 @@ mod tests {
     /// A quantity that is written to the log but can't be parsed back would put every scheduler into a crash
     /// loop.
     #[test]
-    fn every_amount_can_be_read_back() {
+    fn quantities_round_trip() {
         for amount in [0, 1, 999, 1000, 20_000_001_000_000_000, u64::MAX / 1000 + 1, u64::MAX - 1, u64::MAX] {
             assert_eq!(MemoryBytes(amount).to_string().parse(), Ok(MemoryBytes(amount)));
             assert_eq!(CpuMillis(amount).to_string().parse(), Ok(CpuMillis(amount)));

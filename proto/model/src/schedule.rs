@@ -24,14 +24,10 @@ pub enum ScheduleError {
     },
     /// The cron expression matches no date, such as February 30.
     #[error("schedule {text:?} never matches any date")]
-    Never {
-        text: String,
-    },
+    Never { text: String },
     /// The time zone is not in the IANA database.
     #[error("unknown time zone {text:?}: use a name such as \"Europe/Berlin\" or \"UTC\"")]
-    TimeZone {
-        text: String,
-    },
+    TimeZone { text: String },
 }
 
 /// A parsed cron expression with its time zone.
@@ -98,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_time_zone() {
+    fn schedule_uses_time_zone() {
         let nightly = schedule("30 3 * * *", "Europe/Berlin").unwrap();
         let winter = ms("2026-12-21T08:00:00Z");
         assert_eq!(nightly.next(winter), Some(ms("2026-12-22T02:30:00Z")));
@@ -108,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_its_own_last_one_but_not_its_next() {
+    fn last_is_inclusive_and_next_is_exclusive() {
         let hourly = schedule("@hourly", "UTC").unwrap();
         let at = ms("2026-12-21T08:00:00Z");
         assert_eq!((hourly.last(at), hourly.next(at)), (Some(at), Some(at + 3_600_000)));
@@ -116,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_that_the_clocks_skip_or_repeat_has_one_nightly_run() {
+    fn dst_change_yields_one_run() {
         let nightly = schedule("30 2 * * *", "Europe/Berlin").unwrap();
         for (from, until) in [
             ("2026-03-28T12:00:00Z", "2026-03-29T12:00:00Z"),
@@ -128,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_schedules_are_rejected() {
         for (text, zone, problem) in [
             ("every night", "UTC", "invalid schedule"),
             ("61 * * * *", "UTC", "invalid schedule"),

@@ -12,15 +12,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Plaintext secret values, by key. They must never be written to the replicated state, a log, or a disk.
-pub type Entries = BTreeMap<String, Vec<u8>>;
+pub type SecretEntries = BTreeMap<String, Vec<u8>>;
 
 /// Encrypted secret values, by key.
-pub type Values = BTreeMap<String, Sealed>;
+pub type SealedValues = BTreeMap<String, SealedValue>;
 
 /// What a secret is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum SecretKind {
     /// Passwords and keys for containers.
     Secret,
     /// Settings for containers.
@@ -29,12 +29,12 @@ pub enum Kind {
     Registry,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for SecretKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Kind::Secret => "secret",
-            Kind::Config => "config",
-            Kind::Registry => "registry",
+            SecretKind::Secret => "secret",
+            SecretKind::Config => "config",
+            SecretKind::Registry => "registry",
         })
     }
 }
@@ -42,7 +42,7 @@ impl fmt::Display for Kind {
 /// Identifies a secret by kind and name, as in `config/shop`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecretId {
-    pub kind: Kind,
+    pub kind: SecretKind,
     /// Unique among the secrets of the same kind.
     pub name: String,
 }
@@ -62,16 +62,16 @@ pub struct Secret {
     /// The Compose project that created the secret, or empty.
     pub project: String,
     /// The secret's current values.
-    pub values: Values,
+    pub values: SealedValues,
     /// Previous versions that a revision or a checkpoint is still pinned to, newest first.
-    pub former: Vec<Values>,
+    pub previous: Vec<SealedValues>,
 }
 
 impl Secret {
     /// The version of the secret that `source` is pinned to. If no version matches the pin, returns the
     /// newest one that has the source's key.
-    pub fn version(&self, source: &Source) -> Option<&Values> {
-        let versions = || std::iter::once(&self.values).chain(&self.former);
+    pub fn version(&self, source: &SecretRef) -> Option<&SealedValues> {
+        let versions = || std::iter::once(&self.values).chain(&self.previous);
         let usable = || versions().filter(|values| source.fingerprint(values).is_some());
         usable().find(|values| source.fingerprint(values) == source.pin).or_else(|| usable().next())
     }
@@ -91,7 +91,7 @@ pub enum PutMode {
 
 /// One encrypted secret value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealed {
+pub struct SealedValue {
     /// The nonce, the encrypted bytes and the authentication tag, in base64.
     pub ciphertext: String,
     /// A keyed hash of the value and of where it is stored.
@@ -111,7 +111,7 @@ pub fn fits_variable(value: &[u8]) -> bool {
 
 /// A reference to the secret or config that provides an environment variable or a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Source {
+pub struct SecretRef {
     pub id: SecretId,
     /// The key to use. `None` selects all keys of the secret.
     pub key: Option<String>,
@@ -119,12 +119,12 @@ pub struct Source {
     pub pin: Option<u64>,
 }
 
-impl Source {
+impl SecretRef {
     /// Parses a secret reference of the form `NAME/KEY` or `NAME`.
-    pub fn new(kind: Kind, reference: &str) -> Source {
+    pub fn new(kind: SecretKind, reference: &str) -> SecretRef {
         let (name, key) =
             reference.split_once('/').map_or((reference, None), |(name, key)| (name, Some(key)));
-        Source { id: SecretId { kind, name: name.into() }, key: key.map(Into::into), pin: None }
+        SecretRef { id: SecretId { kind, name: name.into() }, key: key.map(Into::into), pin: None }
     }
 
     /// Formats the secret reference as `NAME/KEY` or `NAME`.
@@ -134,12 +134,15 @@ impl Source {
     }
 
     /// Selects the values of a secret that this source refers to.
-    pub fn select<'v>(&self, values: &'v Values) -> impl Iterator<Item = (&'v String, &'v Sealed)> {
+    pub fn select<'v>(
+        &self,
+        values: &'v SealedValues,
+    ) -> impl Iterator<Item = (&'v String, &'v SealedValue)> {
         values.iter().filter(|(key, _)| self.key.as_ref().is_none_or(|wanted| wanted == *key))
     }
 
     /// The combined fingerprint of the values that this source refers to. `None` if its key is missing.
-    pub fn fingerprint(&self, values: &Values) -> Option<u64> {
+    pub fn fingerprint(&self, values: &SealedValues) -> Option<u64> {
         self.select(values).map(|(_, value)| value.fingerprint).reduce(u64::wrapping_add)
     }
 }
@@ -147,10 +150,10 @@ impl Source {
 /// Mounts one key of a secret as a read-only file, or all keys as a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct File {
+pub struct SecretFile {
     /// Path of the file or the directory in the container.
     pub path: String,
-    pub source: Source,
+    pub source: SecretRef,
     /// The permission bits of each file.
     pub mode: u32,
     /// The owner of each file, as a UID inside the container.
@@ -160,7 +163,7 @@ pub struct File {
     pub on_change: OnChange,
 }
 
-impl File {
+impl SecretFile {
     /// The default permission bits: readable by every user in the container.
     pub const DEFAULT_MODE: u32 = 0o444;
 }

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_select() {
+    fn selectors_match_labels() {
         let labels = Labels::from([("tier".into(), "front".into()), ("zone".into(), "a".into())]);
         for (selector, selected) in [
             ("", true),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_selectors_are_rejected() {
         for bad in [",", "a,,b", "=x", "!=x", "!", "a b", "a in (b", "in (b)"] {
             assert!(Selector::from_str(bad).is_err(), "{bad:?}");
         }

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_have_the_names_that_docker_knows() {
+    fn parses_docker_signal_names() {
         for (text, number) in [
             ("SIGTERM", 15),
             ("kill", 9),

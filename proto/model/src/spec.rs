@@ -8,10 +8,10 @@ use crate::health::{Health, Probe};
 use crate::ids::WorkloadName;
 use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
-use crate::placement::{Affinity, Autoscaling, Counted, TopologySpread};
+use crate::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
 use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
-use crate::secret::{File, OnChange, Source};
+use crate::secret::{OnChange, SecretFile, SecretRef};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +93,7 @@ impl NetworkPolicy {
     pub const NODES: &str = "node";
 
     /// Whether enforcing this policy requires a node with a firewall.
-    pub fn needs_filter(&self) -> bool {
+    pub fn needs_firewall(&self) -> bool {
         self.allow_from.is_some() || self.egress != Egress::All
     }
 }
@@ -133,8 +133,8 @@ impl WorkloadSpec {
 
     /// Fills in the defaults that depend on the workload's type.
     #[must_use]
-    pub fn completed(mut self) -> WorkloadSpec {
-        if !self.kind.ends() {
+    pub fn with_defaults(mut self) -> WorkloadSpec {
+        if !self.kind.is_job() {
             return self;
         }
         let job = self.job.get_or_insert_default();
@@ -144,7 +144,7 @@ impl WorkloadSpec {
             restart.mode = RestartMode::OnFailure;
         }
         if restart.mode == RestartMode::OnFailure {
-            restart.retries.get_or_insert(RestartPolicy::RETRIES_OF_JOBS);
+            restart.retries.get_or_insert(RestartPolicy::DEFAULT_JOB_RETRIES);
         }
         self
     }
@@ -177,7 +177,7 @@ pub enum WorkloadKind {
 
 impl WorkloadKind {
     /// Whether the workload's tasks run to completion.
-    pub fn ends(self) -> bool {
+    pub fn is_job(self) -> bool {
         match self {
             WorkloadKind::Job | WorkloadKind::Cron => true,
             WorkloadKind::Service | WorkloadKind::Daemon => false,
@@ -189,7 +189,7 @@ impl WorkloadKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Template {
-    /// The containers of each task. See [`crate::several`] for what they share.
+    /// The containers of each task. See [`crate::multi_container`] for what they share.
     pub containers: Vec<Container>,
     #[serde(default)]
     pub restart: RestartPolicy,
@@ -211,8 +211,8 @@ pub struct Template {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub tolerations: BTreeSet<String>,
     /// Counted node resources that each task reserves, such as `gpu`.
-    #[serde(default, skip_serializing_if = "Counted::is_empty")]
-    pub counted_resources: Counted,
+    #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
+    pub counted_resources: CountedResources,
     /// Whether the containers share a PID namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub share_process_namespace: bool,
@@ -221,8 +221,8 @@ pub struct Template {
 impl Template {
     /// Whether tasks of this template can switch to `new` without a restart, because at most limits and
     /// policies differ.
-    pub fn goes_on_as(&self, new: &Template) -> bool {
-        self.adjusted(new) == *new
+    pub fn can_update_in_place(&self, new: &Template) -> bool {
+        self.updated_in_place(new) == *new
     }
 
     /// The default termination grace period between the stop signal and SIGKILL.
@@ -239,7 +239,7 @@ impl Template {
     /// placement rules, volume sizes, ports, and the stop and restart settings. A volume's replica count is
     /// fixed when the task starts, because the node must know what happens to the task on node loss.
     #[must_use]
-    pub fn adjusted(&self, to: &Template) -> Template {
+    pub fn updated_in_place(&self, to: &Template) -> Template {
         let mut template = Template {
             restart: to.restart.clone(),
             stop_signal: to.stop_signal.clone(),
@@ -346,7 +346,7 @@ pub struct Container {
     pub security_context: SecurityContext,
     /// Secrets and configs that are mounted as files.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub files: Vec<File>,
+    pub files: Vec<SecretFile>,
 }
 
 /// A container's request to mount a volume. [`crate::Volume`] is the volume itself.
@@ -443,7 +443,7 @@ pub struct EnvVar {
     pub value: String,
     /// The secret or config that provides the value, instead of `value`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub source: Option<Source>,
+    pub source: Option<SecretRef>,
 }
 
 /// A port that a container listens on.
@@ -500,7 +500,7 @@ pub struct RestartPolicy {
 
 impl RestartPolicy {
     /// The default restart limit for a job's container.
-    pub const RETRIES_OF_JOBS: u32 = 3;
+    pub const DEFAULT_JOB_RETRIES: u32 = 3;
 }
 
 impl Default for RestartPolicy {
@@ -622,7 +622,7 @@ pub enum MigrationMode {
 
 impl MigrationMode {
     /// Whether the mode copies memory while the task is still running.
-    pub fn has_rounds(self) -> bool {
+    pub fn has_precopy(self) -> bool {
         match self {
             MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::PostCopy => true,
             MigrationMode::StopCopy | MigrationMode::Never => false,
@@ -698,7 +698,7 @@ impl NodeLossPolicy {
 
 impl Container {
     /// The secret references in the container's environment variables and files.
-    pub fn sources(&self) -> impl Iterator<Item = &Source> {
+    pub fn sources(&self) -> impl Iterator<Item = &SecretRef> {
         let variables = self.env.iter().filter_map(|variable| variable.source.as_ref());
         variables.chain(self.files.iter().map(|file| &file.source))
     }
@@ -706,13 +706,13 @@ impl Container {
 
 impl Template {
     /// The secret references in the environment variables and files of all containers.
-    pub fn sources(&self) -> impl Iterator<Item = &Source> {
+    pub fn sources(&self) -> impl Iterator<Item = &SecretRef> {
         self.containers.iter().flat_map(Container::sources)
     }
 
     /// Returns a copy of the template in which each secret reference has the pin that `pin` returns for it.
     #[must_use]
-    pub fn with_pins(&self, pin: impl Fn(&Source, OnChange) -> Option<u64>) -> Template {
+    pub fn with_pins(&self, pin: impl Fn(&SecretRef, OnChange) -> Option<u64>) -> Template {
         let mut template = self.clone();
         for container in &mut template.containers {
             for source in container.env.iter_mut().filter_map(|variable| variable.source.as_mut()) {

@@ -1,7 +1,7 @@
 //! Tasks: their desired state, set by the scheduler, and their observed state, reported by their node.
 
 use crate::address::Mac;
-use crate::balancer::MigrationRecord;
+use crate::balancer::MigrationHistory;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
@@ -19,9 +19,9 @@ pub struct Task {
     /// The fencing epoch under which the owning node may run the task.
     pub epoch: Epoch,
     /// Whether the task should run or stop. Written by the planner.
-    pub desired: Desired,
+    pub desired: DesiredState,
     /// The task's status, written from the owning node's reports.
-    pub observed: Observed,
+    pub observed: TaskStatus,
     /// The migration that fences the task, if any.
     pub migration: Option<MigrationId>,
     /// When the task's slot was created, in Unix milliseconds.
@@ -40,7 +40,7 @@ pub struct Task {
     pub paused: bool,
     /// A summary of the task's past migrations, for the balancer.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub migration_record: MigrationRecord,
+    pub migration_history: MigrationHistory,
     /// The node on which other tasks were preempted for this one. Cleared once the task is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nominated_node: Option<NodeName>,
@@ -57,14 +57,14 @@ impl Task {
     pub fn keeps_pause_of(&self, before: &Task) -> bool {
         let is_same_run = (self.epoch, self.observed.restarts) == (before.epoch, before.observed.restarts);
         is_same_run
-            && self.desired == Desired::Run
+            && self.desired == DesiredState::Run
             && matches!(self.observed.phase, TaskPhase::Running | TaskPhase::Unknown)
     }
 }
 
 /// The state that the scheduler wants a task to be in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Desired {
+pub enum DesiredState {
     /// Keep the task running.
     Run,
     /// Stop the task gracefully, then remove it.
@@ -73,7 +73,7 @@ pub enum Desired {
 
 /// The observed state of a task at its current epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observed {
+pub struct TaskStatus {
     pub phase: TaskPhase,
     /// When the task entered its phase, in Unix milliseconds.
     pub since_ms: u64,
@@ -95,10 +95,10 @@ pub struct Observed {
     /// When the task last became ready or unready, restarted, or changed revision, in Unix milliseconds on
     /// the schedulers' clock. Zero if no transition was recorded.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub turned_ms: u64,
+    pub last_transition_ms: u64,
     /// How a migration or a checkpoint currently affects the task.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub motion: Motion,
+    pub transfer_phase: TransferPhase,
     /// When the task will be restarted, in Unix milliseconds on its node's clock. Zero if no restart is
     /// pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -108,20 +108,20 @@ pub struct Observed {
 /// How a migration or a checkpoint currently affects a running task. For display only; no decision depends on
 /// it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Motion {
+pub enum TransferPhase {
     /// No migration or checkpoint is affecting the task.
     #[default]
-    Free,
+    Idle,
     /// The task is running during pre-copy, and may be frozen at any moment.
-    Copied,
+    Copying,
     /// The task is frozen.
     Frozen,
 }
 
-impl Observed {
+impl TaskStatus {
     /// The status of a task that is not placed on any node.
-    pub fn pending(since_ms: u64, message: impl Into<String>) -> Observed {
-        Observed {
+    pub fn pending(since_ms: u64, message: impl Into<String>) -> TaskStatus {
+        TaskStatus {
             phase: TaskPhase::Pending,
             since_ms,
             message: message.into(),
@@ -130,8 +130,8 @@ impl Observed {
             unready: false,
             containers: Vec::new(),
             paused: false,
-            turned_ms: 0,
-            motion: Motion::Free,
+            last_transition_ms: 0,
+            transfer_phase: TransferPhase::Idle,
             retry_ms: 0,
         }
     }

@@ -13,8 +13,8 @@ pub const REVISIONS_KEPT: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct UpdatePolicy {
-    pub order: Order,
-    /// How many tasks the update may make unavailable at once. With [`Order::StartFirst`], the number of
+    pub order: UpdateOrder,
+    /// How many tasks the update may make unavailable at once. With [`UpdateOrder::StartFirst`], the number of
     /// surge tasks instead.
     pub parallelism: u32,
     /// How long a new task must stay ready, without a restart, before the next one is replaced.
@@ -30,7 +30,7 @@ pub struct UpdatePolicy {
 impl Default for UpdatePolicy {
     fn default() -> Self {
         UpdatePolicy {
-            order: Order::default(),
+            order: UpdateOrder::default(),
             parallelism: 1,
             min_ready: Duration::from_secs(10),
             progress_deadline: Duration::from_secs(600),
@@ -49,7 +49,7 @@ impl UpdatePolicy {
 /// Whether a rolling update stops an old task before or after its replacement is ready.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Order {
+pub enum UpdateOrder {
     /// Stop the old task, then start its replacement in the same slot.
     #[default]
     StopFirst,
@@ -83,7 +83,7 @@ pub struct Rollout {
     pub paused: bool,
     /// Number of surge tasks that run in addition to the replicas during the update.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub extra: u32,
+    pub surge: u32,
 }
 
 /// The history entry for one revision of a workload's template.
@@ -92,21 +92,21 @@ pub struct Rollout {
 pub struct Revision {
     /// When the revision was created, in Unix milliseconds.
     pub created_ms: u64,
-    pub origin: Origin,
+    pub origin: RevisionOrigin,
     /// The main container's image, as the user wrote it.
     pub image: String,
     /// Images of all other containers, as the user wrote them, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub companion_images: BTreeMap<String, String>,
+    pub secondary_images: BTreeMap<String, String>,
     /// Why the rollout of this revision failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<Failure>,
+    pub failure: Option<TaskFailure>,
 }
 
 /// What created a revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Origin {
+pub enum RevisionOrigin {
     /// A user changed the template.
     Apply,
     /// A user requested a rolling restart.
@@ -126,12 +126,12 @@ pub enum Origin {
 /// The task failure that caused a rollout or a job run to fail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Failure {
+pub struct TaskFailure {
     /// The task that failed.
     pub task: TaskId,
     /// Human-readable reason for the task's failure.
-    pub why: String,
+    pub reason: String,
     /// The task's last log lines, if they could be read.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub said: String,
+    pub last_logs: String,
 }

@@ -1,11 +1,11 @@
 //! Resource usage of tasks as agents measure it, with three hours of history per task. Usage is never written
 //! to the Raft log.
 //!
-//! The leader and the agent both keep a task's [`History`], so that a new leader can recover it from the
+//! The leader and the agent both keep a task's [`UsageHistory`], so that a new leader can recover it from the
 //! agent.
 
 use crate::ids::TaskId;
-use crate::resources::Amounts;
+use crate::resources::ResourceAmounts;
 use std::collections::BTreeMap;
 
 /// Interval between an agent's usage reports, in milliseconds. Agents report more often while memory is low.
@@ -18,19 +18,19 @@ const COARSE_SLOTS: usize = 36;
 const COARSE_SLOT_MS: u64 = 300_000;
 const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;
 
-/// The number of samples in a [`Series`].
+/// The number of samples in a [`DemandSeries`].
 pub const SAMPLES: usize = 2 + COARSE_SLOTS;
 
 /// CPU demand over time in cores, newest first: two half minutes, then three hours in steps of five minutes.
-pub type Series = [f32; SAMPLES];
+pub type DemandSeries = [f32; SAMPLES];
 
 /// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they get.
-pub const SATURATED: f32 = 0.95;
+pub const SATURATION_THRESHOLD: f32 = 0.95;
 /// The CPU pressure at which a task counts as waiting for CPU.
 const WAITING_PERMILLE: u32 = 100;
 /// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real demand
 /// can't be measured. With a larger factor, noise near saturation would trigger migrations.
-pub const UNMET_DEMAND: f32 = 1.05;
+pub const UNMET_DEMAND_FACTOR: f32 = 1.05;
 
 /// One task's resource usage since its node's last report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct NodeUsage {
 
 impl NodeUsage {
     /// Scales the usage down proportionally where its total exceeds the node's capacity.
-    pub fn clamp(&mut self, capacity: Amounts) {
+    pub fn clamp(&mut self, capacity: ResourceAmounts) {
         self.clamp_field(capacity.cpu_millis, |usage| &mut usage.cpu_millis);
         self.clamp_field(capacity.memory_bytes, |usage| &mut usage.working_set_bytes);
         self.clamp_field(capacity.memory_bytes, |usage| &mut usage.unreclaimable_bytes);
@@ -90,17 +90,17 @@ impl NodeUsage {
     }
 
     /// Whether the node's CPUs are fully used.
-    pub fn is_saturated(&self, capacity: Amounts) -> bool {
-        self.total().cpu_millis as f32 >= SATURATED * capacity.cpu_millis as f32
+    pub fn is_saturated(&self, capacity: ResourceAmounts) -> bool {
+        self.total().cpu_millis as f32 >= SATURATION_THRESHOLD * capacity.cpu_millis as f32
     }
 }
 
 /// The usage histories of one node's tasks and of its other processes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsageHistories {
-    pub tasks: BTreeMap<TaskId, History>,
+    pub tasks: BTreeMap<TaskId, UsageHistory>,
     /// The history of [`NodeUsage::other`].
-    pub other: Option<History>,
+    pub other: Option<UsageHistory>,
 }
 
 impl UsageHistories {
@@ -114,19 +114,19 @@ impl UsageHistories {
     }
 
     /// Adds a node's usage report to the histories.
-    pub fn record(&mut self, usage: &NodeUsage, capacity: Amounts, now_ms: u64) {
+    pub fn record(&mut self, usage: &NodeUsage, capacity: ResourceAmounts, now_ms: u64) {
         let is_saturated = usage.is_saturated(capacity);
         for (task, used) in &usage.tasks {
-            let history = self.tasks.entry(task.clone()).or_insert_with(|| History::before(now_ms));
+            let history = self.tasks.entry(task.clone()).or_insert_with(|| UsageHistory::before(now_ms));
             history.record(*used, is_saturated, now_ms);
         }
-        self.other.get_or_insert_with(|| History::before(now_ms)).record(usage.other, false, now_ms);
+        self.other.get_or_insert_with(|| UsageHistory::before(now_ms)).record(usage.other, false, now_ms);
     }
 }
 
 /// One task's usage over the last three hours.
 #[derive(Debug, Clone, PartialEq)]
-pub struct History {
+pub struct UsageHistory {
     /// CPU demand in cores, newest first. Buckets are aligned to the wall clock, so that those of different
     /// tasks can be summed.
     fine: [f32; FINE_SLOTS],
@@ -144,17 +144,17 @@ pub struct History {
     peak_at_ms: u64,
 }
 
-impl History {
+impl UsageHistory {
     /// Creates an empty history whose first sample will be recorded at `now_ms`.
-    pub fn before(now_ms: u64) -> History {
-        History::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
+    pub fn before(now_ms: u64) -> UsageHistory {
+        UsageHistory::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
     }
 
-    /// Rebuilds a history from the buckets that another daemon exported with [`History::slots`]. Missing
+    /// Rebuilds a history from the buckets that another daemon exported with [`UsageHistory::slots`]. Missing
     /// buckets are zero.
-    pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> History {
+    pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> UsageHistory {
         let cores = |at: usize| cpu_millis.get(at).map_or(0.0, |millis| *millis as f32 / 1000.0);
-        History {
+        UsageHistory {
             fine: std::array::from_fn(cores),
             coarse: std::array::from_fn(|at| cores(FINE_SLOTS + at)),
             at_ms,
@@ -173,8 +173,8 @@ impl History {
     }
 
     /// Caps the history at what a task can plausibly demand on a node with this capacity.
-    pub fn clamp(&mut self, capacity: Amounts) {
-        let most = UNMET_DEMAND * capacity.cpu_millis as f32 / 1000.0;
+    pub fn clamp(&mut self, capacity: ResourceAmounts) {
+        let most = UNMET_DEMAND_FACTOR * capacity.cpu_millis as f32 / 1000.0;
         self.fine.iter_mut().chain(&mut self.coarse).for_each(|cores| *cores = cores.min(most));
         self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
     }
@@ -182,7 +182,7 @@ impl History {
     /// Records the task's usage since the last sample. `is_saturated` is [`NodeUsage::is_saturated`].
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
         let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
-        let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND } else { 1.0 };
+        let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
         let cores = factor * usage.cpu_millis as f32 / 1000.0;
         fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
         fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
@@ -198,7 +198,7 @@ impl History {
     }
 
     /// CPU demand over time, as of `now_ms`. The time before the history starts is filled with the mean.
-    pub fn series(&self, now_ms: u64) -> Series {
+    pub fn series(&self, now_ms: u64) -> DemandSeries {
         let known = self.known_slots();
         let (mean_cores, missed) = (mean(known), slots_between(self.at_ms.saturating_sub(1), now_ms));
         let (mut series, count) = ([mean_cores; SAMPLES], known.len().min(COARSE_SLOTS - missed));
@@ -218,7 +218,7 @@ impl History {
     }
 
     /// The 90th percentile of CPU demand over the five-minute buckets, in millicores.
-    pub fn usual_peak_millis(&self) -> u64 {
+    pub fn p90_cpu_millis(&self) -> u64 {
         let mut known = self.known_slots().to_vec();
         // The oldest bucket is incomplete.
         known.truncate(known.len().max(2) - 1);
@@ -271,27 +271,27 @@ mod tests {
         TaskUsage { cpu_millis, cpu_pressure_permille: Some(0), ..TaskUsage::default() }
     }
 
-    fn newest(history: &History, now_ms: u64) -> Vec<u64> {
+    fn newest(history: &UsageHistory, now_ms: u64) -> Vec<u64> {
         history.series(now_ms)[..5].iter().copied().map(millis).collect()
     }
 
     #[test]
-    fn slots_hold_means_whatever_the_interval_of_the_samples() {
+    fn means_are_independent_of_sample_interval() {
         for interval_ms in [2_000, 10_000, 300_000] {
-            let mut history = History::before(0);
+            let mut history = UsageHistory::before(0);
             for now_ms in (1..=600_000 / interval_ms).map(|nth| nth * interval_ms) {
                 history.record(using(if now_ms <= 300_000 { 1000 } else { 3000 }), false, now_ms);
             }
             assert_eq!(newest(&history, 600_000), [3000, 3000, 3000, 1000, 2000]);
             assert_eq!(newest(&history, 600_001), [3000, 3000, 3000, 3000, 1000]);
-            let copy = History::from_slots(&history.slots(), history.span_ms, 0, 600_000);
+            let copy = UsageHistory::from_slots(&history.slots(), history.span_ms, 0, 600_000);
             assert_eq!(newest(&copy, 600_000), newest(&history, 600_000));
         }
     }
 
     #[test]
-    fn a_short_spike_weighs_little() {
-        let mut history = History::before(0);
+    fn short_spike_is_averaged_out() {
+        let mut history = UsageHistory::before(0);
         history.record(using(0), false, 300_000);
         history.record(using(3000), false, 310_000);
         assert_eq!(newest(&history, 310_000), [1000, 0, 100, 0, 50]);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn only_waiting_on_a_saturated_node_raises_demand() {
+    fn pressure_raises_demand_only_when_saturated() {
         let waiting = TaskUsage { cpu_pressure_permille: Some(500), ..using(1000) };
         for (usage, is_saturated, demand) in [
             (waiting, true, 1050),
@@ -311,17 +311,17 @@ mod tests {
             (using(1000), true, 1000),
             (TaskUsage { is_at_limit: true, ..waiting }, true, 1000),
         ] {
-            let mut history = History::before(0);
+            let mut history = UsageHistory::before(0);
             history.record(usage, is_saturated, 300_000);
             assert_eq!(newest(&history, 300_000)[0], demand, "{usage:?}");
         }
     }
 
     #[test]
-    fn absurd_usage_is_scaled_down_to_the_capacity() {
+    fn usage_is_clamped_to_capacity() {
         let tasks = ["a-0", "b-0"].map(|task| (task.parse().unwrap(), using(u64::MAX)));
         let mut usage = NodeUsage { tasks: tasks.into(), other: using(0) };
-        usage.clamp(Amounts { cpu_millis: 4000, ..Amounts::default() });
+        usage.clamp(ResourceAmounts { cpu_millis: 4000, ..ResourceAmounts::default() });
         assert!(usage.tasks.values().all(|task| task.cpu_millis == 2000));
     }
 }

@@ -3,16 +3,16 @@
 
 mod health;
 mod kinds;
+mod multi_container;
 mod placement;
 mod sandbox;
 mod secrets;
-mod several;
 
 pub use kinds::schedule_violations;
 pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
 use crate::ids::is_label;
-use crate::resources::{Amounts, Quantities};
+use crate::resources::{Quantities, ResourceAmounts};
 use crate::selector::Labels;
 use crate::signal::signal_number;
 use crate::spec::{Container, MigrationPolicy, Template, WorkloadSpec};
@@ -56,11 +56,11 @@ impl fmt::Display for Violation {
 
 /// Collects the violations found during validation.
 #[derive(Default)]
-struct Findings(Vec<Violation>);
+struct Violations(Vec<Violation>);
 
-impl Findings {
-    fn check(&mut self, fine: bool, field: impl Into<String>, problem: impl Into<String>) {
-        if !fine {
+impl Violations {
+    fn check(&mut self, is_valid: bool, field: impl Into<String>, problem: impl Into<String>) {
+        if !is_valid {
             self.0.push(Violation { field: field.into(), problem: problem.into() });
         }
     }
@@ -68,7 +68,7 @@ impl Findings {
 
 /// Validates a workload. Returns no violations if it may be applied.
 pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Violation> {
-    let mut found = Findings::default();
+    let mut found = Violations::default();
     // Task ids append a dash and up to ten digits, and must be valid host names.
     found.check(
         is_label(name) && name.len() <= 52,
@@ -91,7 +91,7 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
     found.0
 }
 
-fn check_hosts(found: &mut Findings, spec: &WorkloadSpec) {
+fn check_hosts(found: &mut Violations, spec: &WorkloadSpec) {
     let is_part = |part: &str| (1..=63).contains(&part.len()) && part.bytes().all(is_label_byte);
     for (name, meaning) in &spec.host_aliases {
         let field = format!("spec.hostAliases.{name}");
@@ -102,7 +102,7 @@ fn check_hosts(found: &mut Findings, spec: &WorkloadSpec) {
     }
 }
 
-fn check_update(found: &mut Findings, policy: UpdatePolicy) {
+fn check_update(found: &mut Violations, policy: UpdatePolicy) {
     let second = Duration::from_secs(1);
     found.check(
         (1..=REPLICAS_MAX).contains(&policy.parallelism),
@@ -114,11 +114,14 @@ fn check_update(found: &mut Findings, policy: UpdatePolicy) {
     found.check(
         policy.min_ready < policy.progress_deadline,
         "spec.update.minReady",
-        format!("must be less than progressDeadline ({})", humantime::format_duration(policy.progress_deadline)),
+        format!(
+            "must be less than progressDeadline ({})",
+            humantime::format_duration(policy.progress_deadline)
+        ),
     );
 }
 
-fn check_checkpoints(found: &mut Findings, spec: &WorkloadSpec) {
+fn check_checkpoints(found: &mut Violations, spec: &WorkloadSpec) {
     if let Some(policy) = spec.checkpoint {
         let second = Duration::from_secs(1);
         check_duration(found, "spec.checkpoint.interval", policy.interval, second, 30 * 86_400 * second);
@@ -132,12 +135,12 @@ fn check_checkpoints(found: &mut Findings, spec: &WorkloadSpec) {
 
 /// Validates a migration policy. `prefix` is prepended to the field names.
 pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violation> {
-    let mut found = Findings::default();
+    let mut found = Violations::default();
     check_policy(&mut found, prefix, policy);
     found.0
 }
 
-fn check_policy(found: &mut Findings, prefix: &str, policy: &MigrationPolicy) {
+fn check_policy(found: &mut Violations, prefix: &str, policy: &MigrationPolicy) {
     let (milli, second) = (Duration::from_millis(1), Duration::from_secs(1));
     let (budget, timeout) = (policy.downtime_budget, policy.timeout);
     check_duration(found, &format!("{prefix}timeout"), timeout, second, 86_400 * second);
@@ -160,8 +163,8 @@ fn check_policy(found: &mut Findings, prefix: &str, policy: &MigrationPolicy) {
     }
 }
 
-fn check_template(found: &mut Findings, template: &Template) {
-    several::check_containers(found, template);
+fn check_template(found: &mut Violations, template: &Template) {
+    multi_container::check_containers(found, template);
     let (none, hour) = (Duration::ZERO, Duration::from_secs(3600));
     let some = Duration::from_millis(10);
     check_duration(
@@ -192,7 +195,7 @@ fn check_template(found: &mut Findings, template: &Template) {
     }
 }
 
-fn check_container(found: &mut Findings, path: &str, container: &Container) {
+fn check_container(found: &mut Violations, path: &str, container: &Container) {
     found.check(
         is_label(&container.name),
         format!("{path}.name"),
@@ -233,11 +236,12 @@ fn check_container(found: &mut Findings, path: &str, container: &Container) {
 /// Minimum volume size. An ext4 file system needs space for its own metadata.
 const VOLUME_BYTES_MIN: u64 = 16 << 20;
 /// Valid range of a volume's replication interval.
-const COPY_EVERY: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(86_400);
+const REPLICATION_INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(5)..=Duration::from_secs(86_400);
 /// Maximum volume size.
 const VOLUME_BYTES_MAX: u64 = 64 << 40;
 
-fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
+fn check_volumes(found: &mut Violations, path: &str, container: &Container) {
     for (i, volume) in container.volumes.iter().enumerate() {
         let (field, before) = (format!("{path}.volumes[{i}]"), &container.volumes[..i]);
         let name = &volume.name;
@@ -263,9 +267,12 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
             format!("{} is out of range: use 1, or 2 to keep a replica on another node", volume.replicas),
         );
         found.check(
-            COPY_EVERY.contains(&volume.replication_interval),
+            REPLICATION_INTERVAL_RANGE.contains(&volume.replication_interval),
             format!("{field}.replicationInterval"),
-            format!("{} is out of range: use 5s to 1day", humantime::format_duration(volume.replication_interval)),
+            format!(
+                "{} is out of range: use 5s to 1day",
+                humantime::format_duration(volume.replication_interval)
+            ),
         );
         found.check(
             volume.max_lag.is_none() || volume.replicas > 1,
@@ -285,13 +292,13 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
             format!("{field}.reserve"),
             format!("must be greater than 0 and at most the volume's size ({})", volume.size),
         );
-        let clash = before.iter().find(|other| is_within(&other.mount_path, &volume.mount_path));
+        let clash = before.iter().find(|other| paths_overlap(&other.mount_path, &volume.mount_path));
         let problem = clash.map(|other| format!("overlaps with the mount at {:?}", other.mount_path));
         found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());
     }
 }
 
-fn check_host_paths(found: &mut Findings, path: &str, container: &Container) {
+fn check_host_paths(found: &mut Violations, path: &str, container: &Container) {
     let volumes = container.volumes.iter().map(|volume| volume.mount_path.as_str());
     let mut mounted: Vec<&str> = volumes.collect();
     for (i, wanted) in container.host_paths.iter().enumerate() {
@@ -301,7 +308,7 @@ fn check_host_paths(found: &mut Findings, path: &str, container: &Container) {
                 found.check(false, format!("{field}.{name}"), problem);
             }
         }
-        let clash = mounted.iter().find(|other| is_within(other, &wanted.mount_path));
+        let clash = mounted.iter().find(|other| paths_overlap(other, &wanted.mount_path));
         let problem = clash.map(|other| format!("overlaps with the mount at {other:?}"));
         found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());
         mounted.push(&wanted.mount_path);
@@ -309,26 +316,28 @@ fn check_host_paths(found: &mut Findings, path: &str, container: &Container) {
 }
 
 /// Paths that the container runtime mounts itself.
-const RESERVED: [&str; 3] = ["/proc", "/sys", "/dev"];
+const RESERVED_PATHS: [&str; 3] = ["/proc", "/sys", "/dev"];
 
 fn mount_path_problem(path: &str) -> Option<String> {
     let Some(below) = path.strip_prefix('/') else {
         return Some(format!("{path:?} is not an absolute path"));
     };
     if below.split('/').any(|part| matches!(part, "" | "." | "..") || part.contains('\0')) {
-        return Some(format!("invalid path {path:?}: must be below / and have no empty, '.' or '..' components"));
+        return Some(format!(
+            "invalid path {path:?}: must be below / and have no empty, '.' or '..' components"
+        ));
     }
-    let reserved = RESERVED.iter().find(|reserved| is_within(reserved, path));
+    let reserved = RESERVED_PATHS.iter().find(|reserved| paths_overlap(reserved, path));
     reserved.map(|reserved| format!("invalid path {path:?}: {reserved} is reserved by the container runtime"))
 }
 
 /// Whether two paths are equal, or one is nested in the other.
-fn is_within(one: &str, other: &str) -> bool {
+fn paths_overlap(one: &str, other: &str) -> bool {
     let (short, long) = if one.len() < other.len() { (one, other) } else { (other, one) };
     long.strip_prefix(short).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn check_env(found: &mut Findings, path: &str, container: &Container) {
+fn check_env(found: &mut Violations, path: &str, container: &Container) {
     let mut seen = std::collections::BTreeSet::new();
     for (i, var) in container.env.iter().enumerate() {
         let named = !var.name.is_empty() && !var.name.contains(['=', '\0']);
@@ -346,7 +355,7 @@ fn check_env(found: &mut Findings, path: &str, container: &Container) {
     }
 }
 
-fn check_ports(found: &mut Findings, path: &str, container: &Container) {
+fn check_ports(found: &mut Violations, path: &str, container: &Container) {
     let mut seen = std::collections::BTreeSet::new();
     for (i, port) in container.ports.iter().enumerate() {
         found.check(port.port > 0, format!("{path}.ports[{i}].port"), "must be between 1 and 65535");
@@ -368,12 +377,12 @@ fn check_ports(found: &mut Findings, path: &str, container: &Container) {
     }
 }
 
-fn check_resources(found: &mut Findings, path: &str, container: &Container) {
+fn check_resources(found: &mut Violations, path: &str, container: &Container) {
     let resources = &container.resources;
     for (field, amounts) in [("requests", &resources.requests), ("limits", &resources.limits)] {
         check_quantities(found, &format!("{path}.resources.{field}"), amounts);
     }
-    let (asked, most) = (Amounts::from(resources.requests), Amounts::from(resources.limits));
+    let (asked, most) = (ResourceAmounts::from(resources.requests), ResourceAmounts::from(resources.limits));
     for (name, asked, most) in [
         ("cpu", asked.cpu_millis, most.cpu_millis),
         ("memory", asked.memory_bytes, most.memory_bytes),
@@ -387,7 +396,7 @@ fn check_resources(found: &mut Findings, path: &str, container: &Container) {
     }
 }
 
-fn check_quantities(found: &mut Findings, path: &str, amounts: &Quantities) {
+fn check_quantities(found: &mut Violations, path: &str, amounts: &Quantities) {
     if let Some(cpu) = amounts.cpu {
         found.check(
             (1..=CPU_MAX).contains(&cpu.0),
@@ -411,7 +420,7 @@ fn check_quantities(found: &mut Findings, path: &str, amounts: &Quantities) {
     }
 }
 
-fn check_duration(found: &mut Findings, field: &str, value: Duration, least: Duration, most: Duration) {
+fn check_duration(found: &mut Violations, field: &str, value: Duration, least: Duration, most: Duration) {
     found.check(
         (least..=most).contains(&value),
         field,
@@ -426,12 +435,12 @@ fn check_duration(found: &mut Findings, field: &str, value: Duration, least: Dur
 
 /// Validates the labels of a node.
 pub fn label_violations(labels: &Labels) -> Vec<Violation> {
-    let mut found = Findings::default();
+    let mut found = Violations::default();
     check_labels(&mut found, "labels", labels);
     found.0
 }
 
-fn check_labels(found: &mut Findings, path: &str, labels: &Labels) {
+fn check_labels(found: &mut Violations, path: &str, labels: &Labels) {
     for (key, value) in labels {
         found.check(
             is_label_key(key),
@@ -486,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_spec_is_fine() {
+    fn minimal_spec_is_valid() {
         assert_eq!(spec(|_| ()), Ok(vec![]));
     }
 
@@ -495,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_below_the_root_and_beside_each_other() {
+    fn volume_mount_paths_are_validated() {
         for (paths, fine) in [
             (&["/data"][..], true),
             (&["/data", "/database"], true),
@@ -526,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn each_violation_names_its_field() {
+    fn violations_name_their_field() {
         let container = |v: &mut serde_json::Value, key: &str, to: serde_json::Value| {
             v["template"]["containers"][0][key] = to;
         };
@@ -596,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn each_violation_of_a_policy_names_its_field() {
+    fn policy_violations_name_their_field() {
         check(vec![
             ("spec.migration.timeout", Box::new(|v| v["migration"] = serde_json::json!({"timeout": "0s"}))),
             (

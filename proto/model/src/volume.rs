@@ -23,7 +23,7 @@ pub struct VolumeId {
 impl VolumeId {
     /// The id that the volume gets when it is detached, which happens when its slot continues without it.
     #[must_use]
-    pub fn left_behind(&self, number: u32) -> VolumeId {
+    pub fn detached(&self, number: u32) -> VolumeId {
         VolumeId { task: self.task.clone(), name: format!("{}.{number}", self.base_name()) }
     }
 
@@ -38,7 +38,7 @@ impl VolumeId {
     }
 
     /// Whether the volume is detached, so that its slot no longer uses it.
-    pub fn is_left_behind(&self) -> bool {
+    pub fn is_detached(&self) -> bool {
         self.name.contains('.')
     }
 }
@@ -86,27 +86,27 @@ pub struct VolumeDir(String);
 
 impl VolumeDir {
     /// The directory of a volume that is created at the given time, in Unix milliseconds, for a task's epoch.
-    pub fn new(volume: &VolumeId, made_ms: u64, epoch: Epoch) -> VolumeDir {
-        VolumeDir(format!("{}.{}.{made_ms}@{epoch}", volume.task, volume.name))
+    pub fn new(volume: &VolumeId, created_ms: u64, epoch: Epoch) -> VolumeDir {
+        VolumeDir(format!("{}.{}.{created_ms}@{epoch}", volume.task, volume.name))
     }
 
     /// The volume's directory on the target of a migration.
     #[must_use]
-    pub fn moved(&self, migration: MigrationId) -> VolumeDir {
+    pub fn for_migration(&self, migration: MigrationId) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
         VolumeDir(format!("{volume}@{migration}"))
     }
 
     /// The directory of the volume replica that the log entry with index `entry` creates.
     #[must_use]
-    pub fn copied(&self, entry: u64) -> VolumeDir {
+    pub fn for_replica(&self, entry: u64) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
         VolumeDir(format!("{volume}@c-{entry}"))
     }
 
     /// The directory of an imported volume. `number` must be different for each import.
     #[must_use]
-    pub fn imported(&self, number: u64) -> VolumeDir {
+    pub fn for_import(&self, number: u64) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
         VolumeDir(format!("{volume}@i-{number}"))
     }
@@ -176,10 +176,10 @@ pub struct Volume {
     pub used: bool,
     /// The volume's replica, if replication is enabled and a node was found for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copy: Option<VolumeCopy>,
-    /// The last complete replica, while `copy` is still being created on another node. It receives no more snapshots.
+    pub replica: Option<VolumeReplica>,
+    /// The last complete replica, while `replica` is still being created on another node. It receives no more snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retired_replica: Option<VolumeCopy>,
+    pub retired_replica: Option<VolumeReplica>,
     /// Why the replica is behind or missing. Cleared by the next snapshot that arrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_error: Option<String>,
@@ -205,7 +205,7 @@ impl Volume {
             size_bytes,
             created_ms,
             used: false,
-            copy: None,
+            replica: None,
             retired_replica: None,
             replication_error: None,
             generation: 0,
@@ -216,14 +216,14 @@ impl Volume {
     }
 
     /// The current replica and the retired one, if they exist.
-    pub fn replicas(&self) -> impl Iterator<Item = &VolumeCopy> {
-        self.copy.iter().chain(&self.retired_replica)
+    pub fn replicas(&self) -> impl Iterator<Item = &VolumeReplica> {
+        self.replica.iter().chain(&self.retired_replica)
     }
 }
 
 /// A replica of a volume on another node. It is always crash-consistent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeCopy {
+pub struct VolumeReplica {
     /// The node that stores the replica.
     pub node: NodeName,
     /// The replica's directory on its node.
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_volumes_round_trip_or_are_refused() {
+    fn volume_ids_round_trip_and_reject_invalid() {
         for text in ["db-0/data", "db-0/data.1", "a-b-22/x"] {
             assert_eq!(text.parse::<VolumeId>().unwrap().to_string(), text);
         }
@@ -265,21 +265,21 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_left_behind_keeps_its_name_and_gets_a_number() {
+    fn detached_volume_gets_numeric_suffix() {
         let volume: VolumeId = "db-0/data".parse().unwrap();
-        let left = volume.left_behind(2);
+        let left = volume.detached(2);
         assert_eq!(left.to_string(), "db-0/data.2");
-        assert_eq!(left.left_behind(3).to_string(), "db-0/data.3");
-        assert_eq!((volume.is_left_behind(), left.is_left_behind()), (false, true));
+        assert_eq!(left.detached(3).to_string(), "db-0/data.3");
+        assert_eq!((volume.is_detached(), left.is_detached()), (false, true));
     }
 
     #[test]
-    fn each_copy_of_a_volume_has_a_directory_of_its_own() {
+    fn volume_dirs_are_unique() {
         let dir = VolumeDir::new(&"db-0/data".parse().unwrap(), 17, Epoch(3));
         assert_eq!(dir.as_str(), "db-0.data.17@3");
-        let moved = dir.moved(MigrationId(7));
+        let moved = dir.for_migration(MigrationId(7));
         assert_eq!(
-            (moved.as_str(), moved.moved(MigrationId(8)).as_str()),
+            (moved.as_str(), moved.for_migration(MigrationId(8)).as_str()),
             ("db-0.data.17@m-7", "db-0.data.17@m-8")
         );
         assert_eq!(moved.as_str().parse(), Ok(moved.clone()));

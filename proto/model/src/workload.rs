@@ -1,7 +1,7 @@
 //! Workloads as they are stored in the replicated state.
 
 use crate::ids::{NodeName, WorkloadName};
-use crate::job::Run;
+use crate::job::JobRun;
 use crate::selector::Labels;
 use crate::spec::{WorkloadKind, WorkloadSpec};
 use crate::update::{Revision, Rollout};
@@ -35,10 +35,10 @@ pub struct Workload {
     pub revisions: BTreeMap<u64, Revision>,
     /// For a daemon: the node that each slot is pinned to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub seats: BTreeMap<u32, NodeName>,
+    pub daemon_slots: BTreeMap<u32, NodeName>,
     /// The most recent runs of a job, by revision.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub runs: BTreeMap<u64, Run>,
+    pub runs: BTreeMap<u64, JobRun>,
     /// The time up to which the cron schedule has been processed, in Unix milliseconds. Every run due by then
     /// was started or skipped.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -55,9 +55,11 @@ impl Workload {
             return Vec::new();
         }
         match self.spec.kind {
-            WorkloadKind::Service => (0..self.spec.replicas.saturating_add(self.extra())).collect(),
-            WorkloadKind::Daemon => self.seats.keys().copied().collect(),
-            WorkloadKind::Job | WorkloadKind::Cron if self.is_at_work() => (0..self.spec.replicas).collect(),
+            WorkloadKind::Service => (0..self.spec.replicas.saturating_add(self.surge())).collect(),
+            WorkloadKind::Daemon => self.daemon_slots.keys().copied().collect(),
+            WorkloadKind::Job | WorkloadKind::Cron if self.has_active_run() => {
+                (0..self.spec.replicas).collect()
+            }
             WorkloadKind::Job | WorkloadKind::Cron => Vec::new(),
         }
     }
@@ -68,9 +70,9 @@ impl Workload {
             return 0;
         }
         match self.spec.kind {
-            WorkloadKind::Service => self.spec.replicas.saturating_add(self.extra()),
-            WorkloadKind::Daemon => u32::try_from(self.seats.len()).unwrap_or(u32::MAX),
-            WorkloadKind::Job | WorkloadKind::Cron if self.is_at_work() => self.spec.replicas,
+            WorkloadKind::Service => self.spec.replicas.saturating_add(self.surge()),
+            WorkloadKind::Daemon => u32::try_from(self.daemon_slots.len()).unwrap_or(u32::MAX),
+            WorkloadKind::Job | WorkloadKind::Cron if self.has_active_run() => self.spec.replicas,
             WorkloadKind::Job | WorkloadKind::Cron => 0,
         }
     }
@@ -78,28 +80,28 @@ impl Workload {
     /// Whether the workload should have a task in `slot`.
     pub fn wants(&self, slot: u32) -> bool {
         match self.spec.kind {
-            WorkloadKind::Daemon => !self.deleting && self.seats.contains_key(&slot),
+            WorkloadKind::Daemon => !self.deleting && self.daemon_slots.contains_key(&slot),
             WorkloadKind::Service | WorkloadKind::Job | WorkloadKind::Cron => slot < self.wanted(),
         }
     }
 
     /// Number of surge tasks that run in addition to the replicas during a rolling update.
-    pub fn extra(&self) -> u32 {
-        self.rollout.filter(|_| self.spec.replicas > 0).map_or(0, |rollout| rollout.extra)
+    pub fn surge(&self) -> u32 {
+        self.rollout.filter(|_| self.spec.replicas > 0).map_or(0, |rollout| rollout.surge)
     }
 
     /// The latest run of a job. A `cron` workload may not have run yet.
-    pub fn run(&self) -> Option<&Run> {
+    pub fn run(&self) -> Option<&JobRun> {
         self.runs.get(&self.revision)
     }
 
     /// Whether the workload is a job with an unfinished run.
-    pub fn is_at_work(&self) -> bool {
+    pub fn has_active_run(&self) -> bool {
         self.run().is_some_and(|run| run.ended_ms.is_none())
     }
 
     /// Whether the workload is a job whose last run has finished. Its exited tasks are kept for their logs.
-    pub fn is_over(&self) -> bool {
-        self.spec.kind.ends() && !self.deleting && !self.is_at_work()
+    pub fn is_finished(&self) -> bool {
+        self.spec.kind.is_job() && !self.deleting && !self.has_active_run()
     }
 }

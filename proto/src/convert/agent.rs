@@ -1,16 +1,15 @@
 //! Conversions for the messages between schedulers and agents.
 
 use super::checkpoint::optional;
-use super::{Invalid, each, enumerated, parsed, required, template_from_wire};
+use super::{ValidationError, each, enumerated, parsed, required, template_from_wire};
 use crate::v1 as wire;
-use crate::v1::volume_duty::Duty;
+use crate::v1::volume_action::Action;
 use dray_model::assignment::{
-    Assignment, AssignmentDiff, CheckpointAssignment, CopyReport, ImageAssignment, ImageReport,
-    MigrationAssignment, PeerNode, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAssignment,
-    VolumeDuty,
+    Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, ImageReport, MigrationAssignment,
+    PeerNode, ReplicaReport, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAction, VolumeAssignment,
 };
 use dray_model::ids::{Epoch, NodeName};
-use dray_model::several::CONTAINERS_MAX;
+use dray_model::multi_container::CONTAINERS_MAX;
 use dray_model::task::ContainerStatus;
 use dray_model::{ClusterId, LogPosition, VolumeDir};
 use std::collections::BTreeMap;
@@ -40,10 +39,10 @@ impl From<TaskAssignment> for wire::TaskAssignment {
             revision: t.revision,
             template: Some(Arc::unwrap_or_clone(t.template).into()),
             ip: t.ip.to_string(),
-            desired: wire::Desired::from(t.desired).into(),
+            desired: wire::DesiredState::from(t.desired).into(),
             image: t.image.map(Into::into),
-            companion_images: t
-                .companion_images
+            secondary_images: t
+                .secondary_images
                 .into_iter()
                 .map(|(name, image)| (name, image.into()))
                 .collect(),
@@ -51,7 +50,7 @@ impl From<TaskAssignment> for wire::TaskAssignment {
             restarts: t.restarts,
             restore: t.restore.map(String::from).unwrap_or_default(),
             volumes: t.volumes.into_iter().map(Into::into).collect(),
-            ended: t.ended,
+            finished: t.finished,
             paused: t.paused,
             network: Some(t.network.into()),
         }
@@ -59,27 +58,27 @@ impl From<TaskAssignment> for wire::TaskAssignment {
 }
 
 impl TryFrom<wire::TaskAssignment> for TaskAssignment {
-    type Error = Invalid;
-    fn try_from(t: wire::TaskAssignment) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(t: wire::TaskAssignment) -> Result<Self, ValidationError> {
         let template = template_from_wire(required(t.template, "template")?)?;
         if template.containers.is_empty() {
-            return Err(Invalid::field("template.containers", "must not be empty"));
+            return Err(ValidationError::field("template.containers", "must not be empty"));
         }
-        let images = t.companion_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
+        let images = t.secondary_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
         Ok(TaskAssignment {
             task: parsed(&t.task, "task")?,
             epoch: Epoch(t.epoch),
             revision: t.revision,
             template: template.into(),
             ip: parsed(&t.ip, "ip")?,
-            desired: enumerated::<wire::Desired, _>(t.desired, "desired")?,
+            desired: enumerated::<wire::DesiredState, _>(t.desired, "desired")?,
             image: t.image.map(TryInto::try_into).transpose()?,
-            companion_images: images.collect::<Result<_, Invalid>>()?,
+            secondary_images: images.collect::<Result<_, ValidationError>>()?,
             on_node_loss: enumerated::<wire::NodeLossPolicy, _>(t.on_node_loss, "on_node_loss")?,
             restarts: t.restarts,
             restore: optional(&t.restore, "restore")?,
             volumes: each(t.volumes)?,
-            ended: t.ended,
+            finished: t.finished,
             paused: t.paused,
             network: t.network.map(TryInto::try_into).transpose()?.unwrap_or_default(),
         })
@@ -93,45 +92,50 @@ impl From<VolumeAssignment> for wire::VolumeAssignment {
 }
 
 impl TryFrom<wire::VolumeAssignment> for VolumeAssignment {
-    type Error = Invalid;
-    fn try_from(v: wire::VolumeAssignment) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(v: wire::VolumeAssignment) -> Result<Self, ValidationError> {
         let dir = parsed(&v.dir, "volumes.dir")?;
         Ok(VolumeAssignment { name: v.name, dir, size_bytes: v.size_bytes, used: v.used })
     }
 }
 
-fn duty((dir, duty): (VolumeDir, VolumeDuty)) -> wire::VolumeDuty {
-    let duty = match duty {
-        VolumeDuty::Discard => Duty::Discard(true),
-        VolumeDuty::Send { node, to, copy, every_ms: interval_ms, group, generation, idle } => {
-            let (node, to, copy, group) = (node.into(), to.to_string(), copy.into(), group.into());
-            Duty::Send(wire::SendCopy { node, to, copy, interval_ms, group, generation, idle })
+fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> wire::VolumeAction {
+    let assignment = match assignment {
+        VolumeAction::Discard => Action::Discard(true),
+        VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } => {
+            let (node, to, replica_dir, group) =
+                (node.into(), to.to_string(), replica_dir.into(), group.into());
+            Action::Send(wire::SendReplica { node, to, replica_dir, interval_ms, group, generation, idle })
         }
-        VolumeDuty::Keep { from, size_bytes } => Duty::Keep(wire::KeepCopy { from: from.into(), size_bytes }),
+        VolumeAction::Keep { from, size_bytes } => {
+            Action::Keep(wire::KeepReplica { from: from.into(), size_bytes })
+        }
     };
-    wire::VolumeDuty { dir: dir.into(), duty: Some(duty) }
+    wire::VolumeAction { dir: dir.into(), action: Some(assignment) }
 }
 
-fn duties(duties: Vec<wire::VolumeDuty>) -> Result<Vec<(VolumeDir, VolumeDuty)>, Invalid> {
-    let duty = |said: wire::VolumeDuty| {
-        let duty = match required(said.duty, "volumes.action")? {
-            Duty::Discard(_) => VolumeDuty::Discard,
-            Duty::Send(send) => VolumeDuty::Send {
+fn volume_actions_from_wire(
+    assignments: Vec<wire::VolumeAction>,
+) -> Result<Vec<(VolumeDir, VolumeAction)>, ValidationError> {
+    let assignment = |message: wire::VolumeAction| {
+        let assignment = match required(message.action, "volumes.action")? {
+            Action::Discard(_) => VolumeAction::Discard,
+            Action::Send(send) => VolumeAction::Send {
                 node: parsed(&send.node, "volumes.node")?,
                 to: parsed(&send.to, "volumes.to")?,
-                copy: parsed(&send.copy, "volumes.replica_dir")?,
-                every_ms: send.interval_ms,
+                replica_dir: parsed(&send.replica_dir, "volumes.replica_dir")?,
+                interval_ms: send.interval_ms,
                 group: parsed(&send.group, "volumes.group")?,
                 generation: send.generation,
                 idle: send.idle,
             },
-            Duty::Keep(keep) => {
-                VolumeDuty::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }
+            Action::Keep(keep) => {
+                VolumeAction::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }
             }
         };
-        Ok((parsed(&said.dir, "volumes.dir")?, duty))
+        Ok((parsed(&message.dir, "volumes.dir")?, assignment))
     };
-    duties.into_iter().map(duty).collect()
+    assignments.into_iter().map(assignment).collect()
 }
 
 impl From<ImageAssignment> for wire::ImageAssignment {
@@ -140,20 +144,20 @@ impl From<ImageAssignment> for wire::ImageAssignment {
             reference: i.reference,
             digest: i.digest,
             holders: i.holders.iter().map(ToString::to_string).collect(),
-            surplus: i.surplus,
+            unused: i.unused,
         }
     }
 }
 
 impl TryFrom<wire::ImageAssignment> for ImageAssignment {
-    type Error = Invalid;
-    fn try_from(i: wire::ImageAssignment) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(i: wire::ImageAssignment) -> Result<Self, ValidationError> {
         let holders = i.holders.iter().map(|holder| parsed(holder, "holders"));
         Ok(ImageAssignment {
             holders: holders.collect::<Result<_, _>>()?,
             reference: i.reference,
             digest: i.digest,
-            surplus: i.surplus,
+            unused: i.unused,
         })
     }
 }
@@ -167,7 +171,7 @@ fn peer(name: NodeName, peer: PeerNode) -> wire::PeerNode {
     }
 }
 
-fn peer_from_wire(peer: &wire::PeerNode) -> Result<(NodeName, PeerNode), Invalid> {
+fn peer_from_wire(peer: &wire::PeerNode) -> Result<(NodeName, PeerNode), ValidationError> {
     let node = PeerNode {
         peer_address: parsed(&peer.peer_address, "peer_address")?,
         underlay_ip: parsed(&peer.underlay_ip, "underlay_ip")?,
@@ -180,7 +184,7 @@ fn route(ip: Ipv4Addr, underlay_ip: Ipv4Addr) -> wire::Route {
     wire::Route { ip: ip.to_string(), underlay_ip: underlay_ip.to_string() }
 }
 
-fn route_from_wire(route: &wire::Route) -> Result<(Ipv4Addr, Ipv4Addr), Invalid> {
+fn route_from_wire(route: &wire::Route) -> Result<(Ipv4Addr, Ipv4Addr), ValidationError> {
     Ok((parsed(&route.ip, "ip")?, parsed(&route.underlay_ip, "underlay_ip")?))
 }
 
@@ -195,14 +199,14 @@ impl From<Assignment> for wire::Assignment {
             images: a.images.into_values().map(Into::into).collect(),
             peers: a.peers.into_iter().map(|(name, node)| peer(name, node)).collect(),
             checkpoints: a.checkpoints.into_values().map(Into::into).collect(),
-            volumes: a.volumes.into_iter().map(duty).collect(),
+            volumes: a.volumes.into_iter().map(volume_action_to_wire).collect(),
         }
     }
 }
 
 impl TryFrom<wire::Assignment> for Assignment {
-    type Error = Invalid;
-    fn try_from(a: wire::Assignment) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(a: wire::Assignment) -> Result<Self, ValidationError> {
         let tasks: Vec<TaskAssignment> = each(a.tasks)?;
         let migrations: Vec<MigrationAssignment> = each(a.migrations)?;
         let images: Vec<ImageAssignment> = each(a.images)?;
@@ -216,7 +220,7 @@ impl TryFrom<wire::Assignment> for Assignment {
             peers: a.peers.iter().map(peer_from_wire).collect::<Result<_, _>>()?,
             images: images.into_iter().map(|i| (i.reference.clone(), i)).collect(),
             checkpoints: checkpoints.into_iter().map(|c| (c.checkpoint.clone(), c)).collect(),
-            volumes: duties(a.volumes)?.into_iter().collect(),
+            volumes: volume_actions_from_wire(a.volumes)?.into_iter().collect(),
         })
     }
 }
@@ -239,7 +243,7 @@ fn join<K, V>(
     changed: Vec<(K, V)>,
     removed: &[String],
     field: &str,
-) -> Result<BTreeMap<K, Option<V>>, Invalid>
+) -> Result<BTreeMap<K, Option<V>>, ValidationError>
 where
     K: Ord + std::str::FromStr,
     K::Err: std::fmt::Display,
@@ -276,15 +280,15 @@ impl From<AssignmentDiff> for wire::AssignmentDiff {
             removed_peers,
             checkpoints: checkpoints.into_iter().map(|(_, c)| c.into()).collect(),
             removed_checkpoints,
-            volumes: volumes.into_iter().map(duty).collect(),
+            volumes: volumes.into_iter().map(volume_action_to_wire).collect(),
             removed_volumes,
         }
     }
 }
 
 impl TryFrom<wire::AssignmentDiff> for AssignmentDiff {
-    type Error = Invalid;
-    fn try_from(d: wire::AssignmentDiff) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(d: wire::AssignmentDiff) -> Result<Self, ValidationError> {
         let tasks: Vec<TaskAssignment> = each(d.tasks)?;
         let migrations: Vec<MigrationAssignment> = each(d.migrations)?;
         let images: Vec<ImageAssignment> = each(d.images)?;
@@ -305,7 +309,7 @@ impl TryFrom<wire::AssignmentDiff> for AssignmentDiff {
             peers: join(peers, &d.removed_peers, "removed_peers")?,
             images: join(images, &d.removed_images, "removed_images")?,
             checkpoints: join(checkpoints, &d.removed_checkpoints, "removed_checkpoints")?,
-            volumes: join(duties(d.volumes)?, &d.removed_volumes, "removed_volumes")?,
+            volumes: join(volume_actions_from_wire(d.volumes)?, &d.removed_volumes, "removed_volumes")?,
         })
     }
 }
@@ -314,7 +318,7 @@ impl From<TaskReport> for wire::TaskReport {
     fn from(r: TaskReport) -> Self {
         wire::TaskReport {
             task: r.task.into(),
-            motion: wire::Motion::from(r.motion).into(),
+            transfer_phase: wire::TransferPhase::from(r.transfer_phase).into(),
             retry_ms: r.retry_ms,
             epoch: r.epoch.0,
             phase: wire::TaskPhase::from(r.phase).into(),
@@ -330,10 +334,10 @@ impl From<TaskReport> for wire::TaskReport {
 }
 
 impl TryFrom<wire::TaskReport> for TaskReport {
-    type Error = Invalid;
-    fn try_from(r: wire::TaskReport) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(r: wire::TaskReport) -> Result<Self, ValidationError> {
         Ok(TaskReport {
-            motion: r.motion().into(),
+            transfer_phase: r.transfer_phase().into(),
             retry_ms: r.retry_ms,
             task: parsed(&r.task, "task")?,
             epoch: Epoch(r.epoch),
@@ -362,10 +366,10 @@ impl From<ContainerStatus> for wire::ContainerStatus {
 }
 
 impl TryFrom<wire::ContainerStatus> for ContainerStatus {
-    type Error = Invalid;
-    fn try_from(c: wire::ContainerStatus) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(c: wire::ContainerStatus) -> Result<Self, ValidationError> {
         if !dray_model::ids::is_label(&c.name) {
-            return Err(Invalid::field("containers", "contains an invalid container name"));
+            return Err(ValidationError::field("containers", "contains an invalid container name"));
         }
         Ok(ContainerStatus {
             name: c.name,
@@ -376,26 +380,26 @@ impl TryFrom<wire::ContainerStatus> for ContainerStatus {
     }
 }
 
-impl From<CopyReport> for wire::CopyReport {
-    fn from(r: CopyReport) -> Self {
-        use wire::copy_report::Outcome;
+impl From<ReplicaReport> for wire::ReplicaReport {
+    fn from(r: ReplicaReport) -> Self {
+        use wire::replica_report::Outcome;
         let (outcome, idle_generation) = match r.outcome {
             ReplicationOutcome::Stored { at_ms, idle_generation } => (Outcome::AtMs(at_ms), idle_generation),
             ReplicationOutcome::Failed { reason } => (Outcome::Failure(reason), None),
         };
-        wire::CopyReport { dir: r.dir.into(), outcome: Some(outcome), idle_generation }
+        wire::ReplicaReport { dir: r.dir.into(), outcome: Some(outcome), idle_generation }
     }
 }
 
-impl TryFrom<wire::CopyReport> for CopyReport {
-    type Error = Invalid;
-    fn try_from(r: wire::CopyReport) -> Result<Self, Invalid> {
-        use wire::copy_report::Outcome;
+impl TryFrom<wire::ReplicaReport> for ReplicaReport {
+    type Error = ValidationError;
+    fn try_from(r: wire::ReplicaReport) -> Result<Self, ValidationError> {
+        use wire::replica_report::Outcome;
         let outcome = match required(r.outcome, "replicas.outcome")? {
             Outcome::AtMs(at_ms) => ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation },
             Outcome::Failure(reason) => ReplicationOutcome::Failed { reason },
         };
-        Ok(CopyReport { dir: parsed(&r.dir, "replicas.dir")?, outcome })
+        Ok(ReplicaReport { dir: parsed(&r.dir, "replicas.dir")?, outcome })
     }
 }
 
@@ -411,12 +415,12 @@ impl From<ImageReport> for wire::ImageReport {
 }
 
 impl TryFrom<wire::ImageReport> for ImageReport {
-    type Error = Invalid;
-    fn try_from(r: wire::ImageReport) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(r: wire::ImageReport) -> Result<Self, ValidationError> {
         let is_name =
             |text: &str| text.len() <= IMAGE_NAME_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_name(&r.reference) || !is_name(&r.digest) {
-            return Err(Invalid::field("images", "contains an invalid image reference or digest"));
+            return Err(ValidationError::field("images", "contains an invalid image reference or digest"));
         }
         Ok(ImageReport {
             reference: r.reference,

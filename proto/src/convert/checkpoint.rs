@@ -1,20 +1,20 @@
 //! Conversions for checkpoints, and for their assignments and reports.
 
-use super::{Invalid, enumeration, parsed, required};
+use super::{ValidationError, enumeration, parsed, required};
 use crate::v1 as wire;
-use crate::v1::checkpoint_assignment::Duty as WireDuty;
-use crate::v1::checkpoint_report::News as WireNews;
-use dray_model::assignment::{CheckpointAssignment, CheckpointNews, CheckpointReport, Duty};
+use crate::v1::checkpoint_assignment::Action as WireAction;
+use crate::v1::checkpoint_report::Event as WireEvent;
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment, CheckpointEvent, CheckpointReport};
 use dray_model::checkpoint::{
-    Checkpoint, CheckpointFigures, CheckpointFile, CheckpointPhase, Origin, Subject,
+    Checkpoint, CheckpointFile, CheckpointOrigin, CheckpointPhase, CheckpointStats, CheckpointSubject,
 };
 use dray_model::ids::Epoch;
 
 enumeration!(CheckpointPhase, CheckpointPhase, "phase", { Taking = Taking, Ready = Ready, Failed = Failed });
-enumeration!(Origin, CheckpointOrigin, "reason", { User = User, Policy = Policy, Import = Import });
+enumeration!(CheckpointOrigin, CheckpointOrigin, "reason", { User = User, Policy = Policy, Import = Import });
 
-impl From<Subject> for wire::CheckpointSubject {
-    fn from(s: Subject) -> Self {
+impl From<CheckpointSubject> for wire::CheckpointSubject {
+    fn from(s: CheckpointSubject) -> Self {
         wire::CheckpointSubject {
             task: s.task.into(),
             labels: s.labels,
@@ -27,10 +27,10 @@ impl From<Subject> for wire::CheckpointSubject {
     }
 }
 
-impl TryFrom<wire::CheckpointSubject> for Subject {
-    type Error = Invalid;
-    fn try_from(s: wire::CheckpointSubject) -> Result<Self, Invalid> {
-        Ok(Subject {
+impl TryFrom<wire::CheckpointSubject> for CheckpointSubject {
+    type Error = ValidationError;
+    fn try_from(s: wire::CheckpointSubject) -> Result<Self, ValidationError> {
+        Ok(CheckpointSubject {
             task: parsed(&s.task, "subject.task")?,
             labels: s.labels,
             spec: required(s.spec, "subject.spec")?.try_into()?,
@@ -43,7 +43,7 @@ impl TryFrom<wire::CheckpointSubject> for Subject {
 }
 
 /// Parses an optional string field. An empty string becomes `None`.
-pub(super) fn optional<T>(text: &str, field: &str) -> Result<Option<T>, Invalid>
+pub(super) fn optional<T>(text: &str, field: &str) -> Result<Option<T>, ValidationError>
 where
     T: std::str::FromStr,
     T::Err: std::fmt::Display,
@@ -63,9 +63,9 @@ impl From<wire::CheckpointFile> for CheckpointFile {
     }
 }
 
-impl From<CheckpointFigures> for wire::CheckpointFigures {
-    fn from(f: CheckpointFigures) -> Self {
-        wire::CheckpointFigures {
+impl From<CheckpointStats> for wire::CheckpointStats {
+    fn from(f: CheckpointStats) -> Self {
+        wire::CheckpointStats {
             memory_bytes: f.memory_bytes,
             content_bytes: f.content_bytes,
             freeze_us: f.freeze_us,
@@ -74,9 +74,9 @@ impl From<CheckpointFigures> for wire::CheckpointFigures {
     }
 }
 
-impl From<wire::CheckpointFigures> for CheckpointFigures {
-    fn from(f: wire::CheckpointFigures) -> Self {
-        CheckpointFigures {
+impl From<wire::CheckpointStats> for CheckpointStats {
+    fn from(f: wire::CheckpointStats) -> Self {
+        CheckpointStats {
             memory_bytes: f.memory_bytes,
             content_bytes: f.content_bytes,
             freeze_us: f.freeze_us,
@@ -98,7 +98,7 @@ impl From<Checkpoint> for wire::Checkpoint {
             leave_running: c.leave_running,
             created_ms: c.created_ms,
             file: c.file.map(Into::into),
-            figures: Some(c.figures.into()),
+            stats: Some(c.stats.into()),
             holders: c.holders.into_iter().map(String::from).collect(),
             deleted: c.deleted,
         }
@@ -107,19 +107,21 @@ impl From<Checkpoint> for wire::Checkpoint {
 
 impl From<CheckpointAssignment> for wire::CheckpointAssignment {
     fn from(c: CheckpointAssignment) -> Self {
-        let duty = match c.duty {
-            Duty::Take { epoch, leave_running, terms, deadline_ms } => WireDuty::Take(wire::TakeCheckpoint {
-                epoch: epoch.0,
-                leave_running,
-                terms: Some(terms.into()),
-                deadline_ms,
-            }),
-            Duty::Keep { file } => WireDuty::Keep(file.into()),
+        let action = match c.action {
+            CheckpointAction::Take { epoch, leave_running, params, deadline_ms } => {
+                WireAction::Take(wire::TakeCheckpoint {
+                    epoch: epoch.0,
+                    leave_running,
+                    params: Some(params.into()),
+                    deadline_ms,
+                })
+            }
+            CheckpointAction::Keep { file } => WireAction::Keep(file.into()),
         };
         wire::CheckpointAssignment {
             checkpoint: c.checkpoint.into(),
             subject: Some(c.subject.into()),
-            duty: Some(duty),
+            action: Some(action),
             holders: c.holders.iter().map(ToString::to_string).collect(),
             readers: c.readers.into_iter().map(String::from).collect(),
         }
@@ -127,21 +129,21 @@ impl From<CheckpointAssignment> for wire::CheckpointAssignment {
 }
 
 impl TryFrom<wire::CheckpointAssignment> for CheckpointAssignment {
-    type Error = Invalid;
-    fn try_from(c: wire::CheckpointAssignment) -> Result<Self, Invalid> {
-        let duty = match required(c.duty, "action")? {
-            WireDuty::Take(take) => Duty::Take {
+    type Error = ValidationError;
+    fn try_from(c: wire::CheckpointAssignment) -> Result<Self, ValidationError> {
+        let action = match required(c.action, "action")? {
+            WireAction::Take(take) => CheckpointAction::Take {
                 epoch: Epoch(take.epoch),
                 leave_running: take.leave_running,
-                terms: required(take.terms, "take.params")?.try_into()?,
+                params: required(take.params, "take.params")?.try_into()?,
                 deadline_ms: take.deadline_ms,
             },
-            WireDuty::Keep(file) => Duty::Keep { file: file.into() },
+            WireAction::Keep(file) => CheckpointAction::Keep { file: file.into() },
         };
         Ok(CheckpointAssignment {
             checkpoint: parsed(&c.checkpoint, "checkpoint")?,
             subject: required(c.subject, "subject")?.try_into()?,
-            duty,
+            action,
             holders: c.holders.iter().map(|holder| parsed(holder, "holders")).collect::<Result<_, _>>()?,
             readers: c.readers.iter().map(|reader| parsed(reader, "readers")).collect::<Result<_, _>>()?,
         })
@@ -150,31 +152,30 @@ impl TryFrom<wire::CheckpointAssignment> for CheckpointAssignment {
 
 impl From<CheckpointReport> for wire::CheckpointReport {
     fn from(r: CheckpointReport) -> Self {
-        let news = match r.news {
-            CheckpointNews::Taken { file, figures } => WireNews::Taken(wire::CheckpointTaken {
-                file: Some(file.into()),
-                figures: Some(figures.into()),
-            }),
-            CheckpointNews::Failed { failure } => WireNews::Failed(failure),
-            CheckpointNews::Held { digest } => WireNews::Held(digest),
-            CheckpointNews::Dropped => WireNews::Dropped(true),
+        let event = match r.event {
+            CheckpointEvent::Taken { file, stats } => {
+                WireEvent::Taken(wire::CheckpointTaken { file: Some(file.into()), stats: Some(stats.into()) })
+            }
+            CheckpointEvent::Failed { failure } => WireEvent::Failed(failure),
+            CheckpointEvent::Held { digest } => WireEvent::Held(digest),
+            CheckpointEvent::Dropped => WireEvent::Dropped(true),
         };
-        wire::CheckpointReport { checkpoint: r.checkpoint.into(), news: Some(news) }
+        wire::CheckpointReport { checkpoint: r.checkpoint.into(), event: Some(event) }
     }
 }
 
 impl TryFrom<wire::CheckpointReport> for CheckpointReport {
-    type Error = Invalid;
-    fn try_from(r: wire::CheckpointReport) -> Result<Self, Invalid> {
-        let news = match required(r.news, "event")? {
-            WireNews::Taken(taken) => CheckpointNews::Taken {
+    type Error = ValidationError;
+    fn try_from(r: wire::CheckpointReport) -> Result<Self, ValidationError> {
+        let event = match required(r.event, "event")? {
+            WireEvent::Taken(taken) => CheckpointEvent::Taken {
                 file: required(taken.file, "taken.file")?.into(),
-                figures: taken.figures.unwrap_or_default().into(),
+                stats: taken.stats.unwrap_or_default().into(),
             },
-            WireNews::Failed(failure) => CheckpointNews::Failed { failure },
-            WireNews::Held(digest) => CheckpointNews::Held { digest },
-            WireNews::Dropped(_) => CheckpointNews::Dropped,
+            WireEvent::Failed(failure) => CheckpointEvent::Failed { failure },
+            WireEvent::Held(digest) => CheckpointEvent::Held { digest },
+            WireEvent::Dropped(_) => CheckpointEvent::Dropped,
         };
-        Ok(CheckpointReport { checkpoint: parsed(&r.checkpoint, "checkpoint")?, news })
+        Ok(CheckpointReport { checkpoint: parsed(&r.checkpoint, "checkpoint")?, event })
     }
 }

@@ -1,11 +1,11 @@
 //! Conversions for container probes. A zero interval or timeout on the wire means the default.
 
-use super::Invalid;
+use super::ValidationError;
 use super::spec::{duration, millis};
 use crate::v1 as wire;
-use dray_model::health::{Check, Health, Probe, Scheme};
+use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use std::time::Duration;
-use wire::probe::Check as Asked;
+use wire::probe::Check as WireCheck;
 
 impl From<Health> for wire::Health {
     fn from(health: Health) -> Self {
@@ -18,12 +18,12 @@ impl From<Health> for wire::Health {
 }
 
 impl TryFrom<wire::Health> for Health {
-    type Error = Invalid;
-    fn try_from(health: wire::Health) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(health: wire::Health) -> Result<Self, ValidationError> {
         match health.health {
             Some(wire::health::Health::Off(_)) => Ok(Health::Off),
             Some(wire::health::Health::Probe(probe)) => Ok(Health::Probe(probe.try_into()?)),
-            None => Err(Invalid::field(
+            None => Err(ValidationError::field(
                 "spec.template.containers[0].healthcheck",
                 "has a missing or unsupported probe type",
             )),
@@ -34,16 +34,18 @@ impl TryFrom<wire::Health> for Health {
 impl From<Probe> for wire::Probe {
     fn from(probe: Probe) -> Self {
         let check = match probe.check {
-            Check::Http { port, path, scheme, headers } => {
+            ProbeCheck::Http { port, path, scheme, headers } => {
                 let scheme = match scheme {
                     Scheme::Http => wire::Scheme::Http,
                     Scheme::Https => wire::Scheme::Https,
                 };
-                Asked::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into(), headers })
+                WireCheck::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into(), headers })
             }
-            Check::Tcp { port } => Asked::Tcp(wire::TcpCheck { port: port.into() }),
-            Check::Exec { command } => Asked::Exec(wire::ExecCheck { command }),
-            Check::Grpc { port, service } => Asked::Grpc(wire::GrpcCheck { port: port.into(), service }),
+            ProbeCheck::Tcp { port } => WireCheck::Tcp(wire::TcpCheck { port: port.into() }),
+            ProbeCheck::Exec { command } => WireCheck::Exec(wire::ExecCheck { command }),
+            ProbeCheck::Grpc { port, service } => {
+                WireCheck::Grpc(wire::GrpcCheck { port: port.into(), service })
+            }
         };
         wire::Probe {
             check: Some(check),
@@ -56,22 +58,22 @@ impl From<Probe> for wire::Probe {
 }
 
 impl TryFrom<wire::Probe> for Probe {
-    type Error = Invalid;
-    fn try_from(probe: wire::Probe) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(probe: wire::Probe) -> Result<Self, ValidationError> {
         let check = match probe.check {
-            Some(Asked::Http(http)) => {
+            Some(WireCheck::Http(http)) => {
                 let scheme = match http.scheme() {
                     wire::Scheme::Unspecified | wire::Scheme::Http => Scheme::Http,
                     wire::Scheme::Https => Scheme::Https,
                 };
-                Check::Http { port: port(http.port)?, path: http.path, scheme, headers: http.headers }
+                ProbeCheck::Http { port: port(http.port)?, path: http.path, scheme, headers: http.headers }
             }
-            Some(Asked::Tcp(tcp)) => Check::Tcp { port: port(tcp.port)? },
-            Some(Asked::Exec(exec)) => Check::Exec { command: exec.command },
-            Some(Asked::Grpc(grpc)) => Check::Grpc { port: port(grpc.port)?, service: grpc.service },
+            Some(WireCheck::Tcp(tcp)) => ProbeCheck::Tcp { port: port(tcp.port)? },
+            Some(WireCheck::Exec(exec)) => ProbeCheck::Exec { command: exec.command },
+            Some(WireCheck::Grpc(grpc)) => ProbeCheck::Grpc { port: port(grpc.port)?, service: grpc.service },
             None => {
                 let problem = "has a missing or unsupported probe type";
-                return Err(Invalid::field("spec.template.containers[0].healthcheck", problem));
+                return Err(ValidationError::field("spec.template.containers[0].healthcheck", problem));
             }
         };
         Ok(Probe {
@@ -88,8 +90,9 @@ impl TryFrom<wire::Probe> for Probe {
     }
 }
 
-fn port(number: u32) -> Result<u16, Invalid> {
-    let invalid =
-        |_| Invalid::field("spec.template.containers[0].healthcheck", format!("invalid port {number}"));
+fn port(number: u32) -> Result<u16, ValidationError> {
+    let invalid = |_| {
+        ValidationError::field("spec.template.containers[0].healthcheck", format!("invalid port {number}"))
+    };
     u16::try_from(number).map_err(invalid)
 }

@@ -1,9 +1,9 @@
 //! Conversions for jobs, their schedules and their runs.
 
-use super::Invalid;
+use super::ValidationError;
 use super::spec::{defaulting, duration, enumerated, millis};
 use crate::v1 as wire;
-use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobPolicy, Run};
+use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobPolicy, JobRun};
 use std::time::Duration;
 
 defaulting!(ConcurrencyPolicy, ConcurrencyPolicy, Ok(Self::default()), { Forbid, Replace });
@@ -43,8 +43,8 @@ impl From<CronPolicy> for wire::CronPolicy {
 }
 
 impl TryFrom<wire::CronPolicy> for CronPolicy {
-    type Error = Invalid;
-    fn try_from(policy: wire::CronPolicy) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(policy: wire::CronPolicy) -> Result<Self, ValidationError> {
         let zone = Some(policy.time_zone).filter(|zone| !zone.is_empty());
         Ok(CronPolicy {
             schedule: policy.schedule,
@@ -59,17 +59,19 @@ impl TryFrom<wire::CronPolicy> for CronPolicy {
     }
 }
 
-impl From<(u64, Run)> for wire::Run {
-    fn from((number, run): (u64, Run)) -> Self {
-        let (failed_task, failure, last_words) =
-            run.failure.map(|failure| (failure.task.into(), failure.why, failure.said)).unwrap_or_default();
-        wire::Run {
+impl From<(u64, JobRun)> for wire::JobRun {
+    fn from((number, run): (u64, JobRun)) -> Self {
+        let (failed_task, failure, last_logs) = run
+            .failure
+            .map(|failure| (failure.task.into(), failure.reason, failure.last_logs))
+            .unwrap_or_default();
+        wire::JobRun {
             number,
-            began_ms: run.began_ms,
+            started_ms: run.started_ms,
             ended_ms: run.ended_ms.unwrap_or_default(),
             failed_task,
             failure,
-            last_words,
+            last_logs,
         }
     }
 }

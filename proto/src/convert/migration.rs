@@ -1,53 +1,53 @@
 //! Conversions for migrations: the record, parameters, statistics and agent reports.
 
-use super::{Invalid, each, enumerated, enumeration, known, parsed, required};
+use super::{ValidationError, each, enumerated, enumeration, known, parsed, required};
 use crate::v1 as wire;
 use dray_model::assignment::{MigrationAssignment, MigrationReport};
 use dray_model::ids::MigrationId;
 use dray_model::migration::{
-    Bytes, Engine, Figures, Freeze, Migration, MigrationPhase, Milestone, PhaseTime, Progress, Round, Side,
-    Step, Terms,
+    FreezeTrigger, Migration, MigrationParams, MigrationPhase, MigrationStats, MigrationStep, Milestone,
+    PhaseTime, PreCopyRound, Side, TrackingEngine, TransferBytes, TransferStatus,
 };
 use dray_model::spec::{MigrationMode, OnTimeout};
 
 enumeration!(Side, Side, "side", { Source = Source, Target = Target });
-enumeration!(Engine, Engine, "engine", {
+enumeration!(TrackingEngine, TrackingEngine, "engine", {
     None = None, SoftDirty = SoftDirty, WriteProtect = WriteProtect
 });
-enumeration!(Freeze, Freeze, "freeze", { WhenReady = WhenReady, Wait = Wait, Now = Now });
+enumeration!(FreezeTrigger, FreezeTrigger, "freeze", { WhenReady = WhenReady, Wait = Wait, Now = Now });
 enumeration!(MigrationPhase, MigrationPhase, "phase", {
     Requested = Requested, Reserved = Reserved, Prepared = Prepared, PreCopy = PreCopy,
     Converged = Converged, Frozen = Frozen, Restored = Restored, Committed = Committed, Resumed = Resumed,
     Filled = Filled, Cleaned = Cleaned, Aborted = Aborted
 });
 
-impl From<Terms> for wire::MigrationTerms {
-    fn from(terms: Terms) -> Self {
-        wire::MigrationTerms {
-            mode: wire::MigrationMode::from(terms.mode).into(),
-            engine: wire::Engine::from(terms.engine).into(),
-            downtime_budget_ms: terms.downtime_budget_ms,
-            timeout_ms: terms.timeout_ms,
-            on_timeout: wire::OnTimeout::from(terms.on_timeout).into(),
-            bandwidth_bytes_per_s: terms.bandwidth_bytes_per_s.unwrap_or_default(),
-            verify: wire::Verification::from(terms.verify).into(),
+impl From<MigrationParams> for wire::MigrationParams {
+    fn from(params: MigrationParams) -> Self {
+        wire::MigrationParams {
+            mode: wire::MigrationMode::from(params.mode).into(),
+            engine: wire::TrackingEngine::from(params.engine).into(),
+            downtime_budget_ms: params.downtime_budget_ms,
+            timeout_ms: params.timeout_ms,
+            on_timeout: wire::OnTimeout::from(params.on_timeout).into(),
+            bandwidth_bytes_per_s: params.bandwidth_bytes_per_s.unwrap_or_default(),
+            verify: wire::Verification::from(params.verify).into(),
         }
     }
 }
 
-impl TryFrom<wire::MigrationTerms> for Terms {
-    type Error = Invalid;
-    fn try_from(terms: wire::MigrationTerms) -> Result<Self, Invalid> {
-        let mode: wire::MigrationMode = known(terms.mode, "params.mode")?;
-        let on_timeout: wire::OnTimeout = known(terms.on_timeout, "params.on_timeout")?;
-        Ok(Terms {
+impl TryFrom<wire::MigrationParams> for MigrationParams {
+    type Error = ValidationError;
+    fn try_from(params: wire::MigrationParams) -> Result<Self, ValidationError> {
+        let mode: wire::MigrationMode = known(params.mode, "params.mode")?;
+        let on_timeout: wire::OnTimeout = known(params.on_timeout, "params.on_timeout")?;
+        Ok(MigrationParams {
             mode: MigrationMode::try_from(mode)?,
-            engine: enumerated::<wire::Engine, _>(terms.engine, "params.engine")?,
-            downtime_budget_ms: terms.downtime_budget_ms,
-            timeout_ms: terms.timeout_ms,
+            engine: enumerated::<wire::TrackingEngine, _>(params.engine, "params.engine")?,
+            downtime_budget_ms: params.downtime_budget_ms,
+            timeout_ms: params.timeout_ms,
             on_timeout: OnTimeout::try_from(on_timeout)?,
-            bandwidth_bytes_per_s: Some(terms.bandwidth_bytes_per_s).filter(|bytes| *bytes > 0),
-            verify: enumerated::<wire::Verification, _>(terms.verify, "params.verify")?,
+            bandwidth_bytes_per_s: Some(params.bandwidth_bytes_per_s).filter(|bytes| *bytes > 0),
+            verify: enumerated::<wire::Verification, _>(params.verify, "params.verify")?,
         })
     }
 }
@@ -61,8 +61,8 @@ impl From<MigrationAssignment> for wire::MigrationAssignment {
             task: Some(m.task.into()),
             peer: m.peer.into(),
             peer_address: m.peer_address.to_string(),
-            terms: Some(m.terms.into()),
-            freeze: wire::Freeze::from(m.freeze).into(),
+            params: Some(m.params.into()),
+            freeze: wire::FreezeTrigger::from(m.freeze).into(),
             peer_lost: m.peer_lost,
             deadline_ms: m.deadline_ms.unwrap_or_default(),
         }
@@ -70,8 +70,8 @@ impl From<MigrationAssignment> for wire::MigrationAssignment {
 }
 
 impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
-    type Error = Invalid;
-    fn try_from(m: wire::MigrationAssignment) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(m: wire::MigrationAssignment) -> Result<Self, ValidationError> {
         Ok(MigrationAssignment {
             migration: parsed(&m.migration, "migration")?,
             side: enumerated::<wire::Side, _>(m.side, "side")?,
@@ -79,29 +79,29 @@ impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
             task: required(m.task, "task")?.try_into()?,
             peer: parsed(&m.peer, "peer")?,
             peer_address: parsed(&m.peer_address, "peer_address")?,
-            terms: required(m.terms, "params")?.try_into()?,
-            freeze: enumerated::<wire::Freeze, _>(m.freeze, "freeze")?,
+            params: required(m.params, "params")?.try_into()?,
+            freeze: enumerated::<wire::FreezeTrigger, _>(m.freeze, "freeze")?,
             peer_lost: m.peer_lost,
             deadline_ms: Some(m.deadline_ms).filter(|ms| *ms > 0),
         })
     }
 }
 
-impl From<Bytes> for wire::Bytes {
-    fn from(b: Bytes) -> Self {
-        wire::Bytes { memory: b.memory, files: b.files, checkpoint: b.checkpoint }
+impl From<TransferBytes> for wire::TransferBytes {
+    fn from(b: TransferBytes) -> Self {
+        wire::TransferBytes { memory: b.memory, files: b.files, checkpoint: b.checkpoint }
     }
 }
 
-impl From<wire::Bytes> for Bytes {
-    fn from(b: wire::Bytes) -> Self {
-        Bytes { memory: b.memory, files: b.files, checkpoint: b.checkpoint }
+impl From<wire::TransferBytes> for TransferBytes {
+    fn from(b: wire::TransferBytes) -> Self {
+        TransferBytes { memory: b.memory, files: b.files, checkpoint: b.checkpoint }
     }
 }
 
-impl From<Round> for wire::Round {
-    fn from(r: Round) -> Self {
-        wire::Round {
+impl From<PreCopyRound> for wire::PreCopyRound {
+    fn from(r: PreCopyRound) -> Self {
+        wire::PreCopyRound {
             number: r.number,
             sent_bytes: r.sent_bytes,
             dirty_bytes: r.dirty_bytes,
@@ -110,15 +110,20 @@ impl From<Round> for wire::Round {
     }
 }
 
-impl From<wire::Round> for Round {
-    fn from(r: wire::Round) -> Self {
-        Round { number: r.number, sent_bytes: r.sent_bytes, dirty_bytes: r.dirty_bytes, took_us: r.took_us }
+impl From<wire::PreCopyRound> for PreCopyRound {
+    fn from(r: wire::PreCopyRound) -> Self {
+        PreCopyRound {
+            number: r.number,
+            sent_bytes: r.sent_bytes,
+            dirty_bytes: r.dirty_bytes,
+            took_us: r.took_us,
+        }
     }
 }
 
-impl From<Progress> for wire::Progress {
-    fn from(p: Progress) -> Self {
-        wire::Progress {
+impl From<TransferStatus> for wire::TransferStatus {
+    fn from(p: TransferStatus) -> Self {
+        wire::TransferStatus {
             round: p.round,
             sent: Some(p.sent.into()),
             remaining_bytes: p.remaining_bytes,
@@ -132,9 +137,9 @@ impl From<Progress> for wire::Progress {
     }
 }
 
-impl From<wire::Progress> for Progress {
-    fn from(p: wire::Progress) -> Self {
-        Progress {
+impl From<wire::TransferStatus> for TransferStatus {
+    fn from(p: wire::TransferStatus) -> Self {
+        TransferStatus {
             round: p.round,
             sent: p.sent.unwrap_or_default().into(),
             remaining_bytes: p.remaining_bytes,
@@ -148,37 +153,37 @@ impl From<wire::Progress> for Progress {
     }
 }
 
-impl From<(MigrationId, Progress)> for wire::MigrationProgress {
-    fn from((migration, progress): (MigrationId, Progress)) -> Self {
+impl From<(MigrationId, TransferStatus)> for wire::MigrationProgress {
+    fn from((migration, progress): (MigrationId, TransferStatus)) -> Self {
         wire::MigrationProgress { migration: migration.into(), progress: Some(progress.into()) }
     }
 }
 
-impl TryFrom<wire::MigrationProgress> for (MigrationId, Progress) {
-    type Error = Invalid;
-    fn try_from(p: wire::MigrationProgress) -> Result<Self, Invalid> {
+impl TryFrom<wire::MigrationProgress> for (MigrationId, TransferStatus) {
+    type Error = ValidationError;
+    fn try_from(p: wire::MigrationProgress) -> Result<Self, ValidationError> {
         Ok((parsed(&p.migration, "migration")?, required(p.progress, "progress")?.into()))
     }
 }
 
-impl From<Step> for wire::Step {
-    fn from(step: Step) -> Self {
-        wire::Step {
+impl From<MigrationStep> for wire::MigrationStep {
+    fn from(step: MigrationStep) -> Self {
+        wire::MigrationStep {
             side: wire::Side::from(step.side).into(),
             name: step.name,
-            began_us: step.began_us,
+            started_us: step.started_us,
             took_us: step.took_us,
         }
     }
 }
 
-impl TryFrom<wire::Step> for Step {
-    type Error = Invalid;
-    fn try_from(step: wire::Step) -> Result<Self, Invalid> {
-        Ok(Step {
+impl TryFrom<wire::MigrationStep> for MigrationStep {
+    type Error = ValidationError;
+    fn try_from(step: wire::MigrationStep) -> Result<Self, ValidationError> {
+        Ok(MigrationStep {
             side: enumerated::<wire::Side, _>(step.side, "side")?,
             name: step.name,
-            began_us: step.began_us,
+            started_us: step.started_us,
             took_us: step.took_us,
         })
     }
@@ -203,18 +208,18 @@ impl From<Migration> for wire::Migration {
             reason: m.reason,
             failure: m.failure.unwrap_or_default(),
             history: m.history.into_iter().map(Into::into).collect(),
-            steps: m.figures.steps.into_iter().map(Into::into).collect(),
-            bytes: m.figures.bytes.total(),
-            memory_bytes: m.figures.memory_bytes,
-            freeze_us: m.figures.freeze_us,
+            steps: m.stats.steps.into_iter().map(Into::into).collect(),
+            bytes: m.stats.bytes.total(),
+            memory_bytes: m.stats.memory_bytes,
+            freeze_us: m.stats.freeze_us,
             deadline_ms: m.deadline_ms.unwrap_or_default(),
             group: m.group.map(String::from).unwrap_or_default(),
-            terms: Some(m.terms.into()),
+            params: Some(m.params.into()),
             forced: m.forced,
-            rounds: m.figures.rounds.into_iter().map(Into::into).collect(),
-            sent: Some(m.figures.bytes.into()),
-            frozen_bytes: m.figures.frozen_bytes,
-            throttle_percent: m.figures.throttle_percent,
+            rounds: m.stats.rounds.into_iter().map(Into::into).collect(),
+            sent: Some(m.stats.bytes.into()),
+            frozen_bytes: m.stats.frozen_bytes,
+            throttle_percent: m.stats.throttle_percent,
             progress: None,
         }
     }
@@ -234,9 +239,9 @@ fn milestone_to_wire(milestone: Milestone) -> (wire::Milestone, String) {
     }
 }
 
-fn milestone_from_wire(number: i32, failure: String) -> Result<Milestone, Invalid> {
+fn milestone_from_wire(number: i32, failure: String) -> Result<Milestone, ValidationError> {
     match known::<wire::Milestone>(number, "milestone")? {
-        wire::Milestone::Unspecified => Err(Invalid::field("milestone", "is required")),
+        wire::Milestone::Unspecified => Err(ValidationError::field("milestone", "is required")),
         wire::Milestone::Prepared => Ok(Milestone::Prepared),
         wire::Milestone::PreCopy => Ok(Milestone::PreCopy),
         wire::Milestone::Converged => Ok(Milestone::Converged),
@@ -257,25 +262,25 @@ impl From<MigrationReport> for wire::MigrationReport {
             side: wire::Side::from(r.side).into(),
             milestone: milestone.into(),
             failure,
-            steps: r.figures.steps.into_iter().map(Into::into).collect(),
-            memory_bytes: r.figures.memory_bytes,
-            freeze_us: r.figures.freeze_us,
-            rounds: r.figures.rounds.into_iter().map(Into::into).collect(),
-            sent: Some(r.figures.bytes.into()),
-            frozen_bytes: r.figures.frozen_bytes,
-            throttle_percent: r.figures.throttle_percent,
+            steps: r.stats.steps.into_iter().map(Into::into).collect(),
+            memory_bytes: r.stats.memory_bytes,
+            freeze_us: r.stats.freeze_us,
+            rounds: r.stats.rounds.into_iter().map(Into::into).collect(),
+            sent: Some(r.stats.bytes.into()),
+            frozen_bytes: r.stats.frozen_bytes,
+            throttle_percent: r.stats.throttle_percent,
         }
     }
 }
 
 impl TryFrom<wire::MigrationReport> for MigrationReport {
-    type Error = Invalid;
-    fn try_from(r: wire::MigrationReport) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(r: wire::MigrationReport) -> Result<Self, ValidationError> {
         Ok(MigrationReport {
             migration: parsed(&r.migration, "migration")?,
             side: enumerated::<wire::Side, _>(r.side, "side")?,
             milestone: milestone_from_wire(r.milestone, r.failure)?,
-            figures: Figures {
+            stats: MigrationStats {
                 steps: each(r.steps)?,
                 rounds: r.rounds.into_iter().map(Into::into).collect(),
                 bytes: r.sent.unwrap_or_default().into(),

@@ -1,7 +1,7 @@
 //! Conversions for placement rules, autoscaling and the balancer's settings.
 
 use super::spec::millis;
-use super::{Invalid, enumeration, parsed};
+use super::{ValidationError, enumeration, parsed};
 use crate::v1 as wire;
 use dray_model::CpuMillis;
 use dray_model::balancer::{BalancerMode, BalancerSettings};
@@ -35,8 +35,8 @@ impl From<Affinity> for wire::Affinity {
 }
 
 impl TryFrom<wire::Affinity> for Affinity {
-    type Error = Invalid;
-    fn try_from(affinity: wire::Affinity) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(affinity: wire::Affinity) -> Result<Self, ValidationError> {
         let field = "spec.template.affinity";
         let selector = |text: Option<String>| text.map(|text| parsed(&text, field)).transpose();
         let rule = |rule: wire::NodeAffinity| {
@@ -44,7 +44,7 @@ impl TryFrom<wire::Affinity> for Affinity {
         };
         let names = |names: &[String]| names.iter().map(|name| parsed(name, field)).collect::<Result<_, _>>();
         Ok(Affinity {
-            nodes: affinity.nodes.into_iter().map(rule).collect::<Result<_, Invalid>>()?,
+            nodes: affinity.nodes.into_iter().map(rule).collect::<Result<_, ValidationError>>()?,
             with: names(&affinity.with)?,
             away_from: names(&affinity.away_from)?,
         })

@@ -1,44 +1,44 @@
 //! Conversions for tasks, nodes, images and events.
 
-use super::{Invalid, enumeration, parsed};
+use super::{ValidationError, enumeration, parsed};
 use crate::v1 as wire;
 use dray_model::CpuFeatures;
 use dray_model::ids::NodeName;
-use dray_model::node::{About, Capabilities, Liveness, Node};
-use dray_model::resources::Amounts;
-use dray_model::task::{Desired, Exit, Motion, Task, TaskPhase};
+use dray_model::node::{Capabilities, Liveness, Node, NodeInfo};
+use dray_model::resources::ResourceAmounts;
+use dray_model::task::{DesiredState, Exit, Task, TaskPhase, TransferPhase};
 use dray_model::validate::{CPU_MAX, MEMORY_MAX};
 use dray_model::{event, image};
 
-enumeration!(Desired, Desired, "desired", { Run = Run, Stop = Stop });
+enumeration!(DesiredState, DesiredState, "desired", { Run = Run, Stop = Stop });
 enumeration!(Liveness, Liveness, "liveness", { Ready = Ready, Lost = Lost });
-enumeration!(event::Level, EventLevel, "level", { Info = Info, Warning = Warning });
+enumeration!(event::EventLevel, EventLevel, "level", { Info = Info, Warning = Warning });
 enumeration!(TaskPhase, TaskPhase, "phase", {
     Pending = Pending, Preparing = Preparing, Running = Running, BackOff = Backoff, Stopping = Stopping,
     Exited = Exited, Failed = Failed, Stopped = Stopped, Unknown = Unknown
 });
-impl From<Motion> for wire::Motion {
-    fn from(motion: Motion) -> Self {
+impl From<TransferPhase> for wire::TransferPhase {
+    fn from(motion: TransferPhase) -> Self {
         match motion {
-            Motion::Free => wire::Motion::Unspecified,
-            Motion::Copied => wire::Motion::Copied,
-            Motion::Frozen => wire::Motion::Frozen,
+            TransferPhase::Idle => wire::TransferPhase::Unspecified,
+            TransferPhase::Copying => wire::TransferPhase::Copying,
+            TransferPhase::Frozen => wire::TransferPhase::Frozen,
         }
     }
 }
 
-impl From<wire::Motion> for Motion {
-    fn from(motion: wire::Motion) -> Self {
+impl From<wire::TransferPhase> for TransferPhase {
+    fn from(motion: wire::TransferPhase) -> Self {
         match motion {
-            wire::Motion::Unspecified => Motion::Free,
-            wire::Motion::Copied => Motion::Copied,
-            wire::Motion::Frozen => Motion::Frozen,
+            wire::TransferPhase::Unspecified => TransferPhase::Idle,
+            wire::TransferPhase::Copying => TransferPhase::Copying,
+            wire::TransferPhase::Frozen => TransferPhase::Frozen,
         }
     }
 }
 
-impl From<Amounts> for wire::Quantities {
-    fn from(a: Amounts) -> Self {
+impl From<ResourceAmounts> for wire::Quantities {
+    fn from(a: ResourceAmounts) -> Self {
         wire::Quantities {
             cpu_millis: Some(a.cpu_millis),
             memory_bytes: Some(a.memory_bytes),
@@ -48,10 +48,10 @@ impl From<Amounts> for wire::Quantities {
     }
 }
 
-impl From<wire::Quantities> for Amounts {
+impl From<wire::Quantities> for ResourceAmounts {
     fn from(q: wire::Quantities) -> Self {
         let disk_bytes = q.disk_bytes.unwrap_or_default();
-        Amounts { disk_bytes, ..dray_model::Quantities::from(q).into() }
+        ResourceAmounts { disk_bytes, ..dray_model::Quantities::from(q).into() }
     }
 }
 
@@ -92,7 +92,7 @@ impl From<Task> for wire::Task {
             epoch: task.epoch.0,
             ip: task.ip.to_string(),
             node: task.node.map(String::from).unwrap_or_default(),
-            desired: wire::Desired::from(task.desired).into(),
+            desired: wire::DesiredState::from(task.desired).into(),
             phase: wire::TaskPhase::from(task.observed.phase).into(),
             message: task.observed.message,
             restarts: task.observed.restarts,
@@ -102,11 +102,11 @@ impl From<Task> for wire::Task {
             migration: task.migration.map(String::from).unwrap_or_default(),
             labels: Default::default(),
             image: String::new(),
-            pause_wanted: task.paused,
+            pause_requested: task.paused,
             paused: task.observed.paused,
-            seated: false,
+            pinned: false,
             silent: false,
-            motion: wire::Motion::from(task.observed.motion).into(),
+            transfer_phase: wire::TransferPhase::from(task.observed.transfer_phase).into(),
             retry_ms: task.observed.retry_ms,
             image_progress: None,
             restore: task.restore.map(String::from).unwrap_or_default(),
@@ -122,8 +122,8 @@ impl From<Node> for wire::Node {
     fn from(node: Node) -> Self {
         wire::Node {
             name: node.name.into(),
-            labels: node.about.labels,
-            capacity: Some(node.about.capacity.into()),
+            labels: node.info.labels,
+            capacity: Some(node.info.capacity.into()),
             used: None,
             liveness: wire::Liveness::from(node.liveness).into(),
             cordoned: node.cordoned,
@@ -131,10 +131,10 @@ impl From<Node> for wire::Node {
             deleting: node.deleting,
             silent: node.silent,
             disk_pressure: node.disk_pressure,
-            peer_address: node.about.peer_address.to_string(),
-            underlay_ip: node.about.underlay_ip.to_string(),
+            peer_address: node.info.peer_address.to_string(),
+            underlay_ip: node.info.underlay_ip.to_string(),
             overlay_ip: node.overlay_ip.to_string(),
-            capabilities: Some(node.about.capabilities.into()),
+            capabilities: Some(node.info.capabilities.into()),
             registered_ms: node.registered_ms,
             since_ms: node.since_ms,
             tasks: 0,
@@ -153,11 +153,11 @@ impl From<Capabilities> for wire::Capabilities {
             cgroup: c.cgroup,
             agent_version: c.agent_version,
             cpus: c.cpus,
-            engines: c.engines.into_iter().map(|engine| wire::Engine::from(engine).into()).collect(),
+            engines: c.engines.into_iter().map(|engine| wire::TrackingEngine::from(engine).into()).collect(),
             cpu_features: c.cpu_features.flags.into_iter().collect(),
             cpu_xsave_bytes: c.cpu_features.xsave_bytes,
             host_paths: c.host_paths,
-            packet_filter: c.packet_filter,
+            firewall: c.firewall,
             public_key: c.public_key,
             mtu: c.mtu,
             counted: c.counted,
@@ -176,7 +176,7 @@ impl From<wire::Capabilities> for Capabilities {
             agent_version: c.agent_version,
             cpus: c.cpus,
             host_paths: c.host_paths,
-            packet_filter: c.packet_filter,
+            firewall: c.firewall,
             public_key: c.public_key,
             mtu: c.mtu,
             counted: c.counted,
@@ -189,16 +189,16 @@ impl From<wire::Capabilities> for Capabilities {
 }
 
 /// Builds the first message that an agent sends when it connects.
-impl From<(NodeName, About)> for wire::Hello {
-    fn from((name, about): (NodeName, About)) -> Self {
+impl From<(NodeName, NodeInfo)> for wire::Hello {
+    fn from((name, info): (NodeName, NodeInfo)) -> Self {
         wire::Hello {
             name: name.into(),
-            boot_id: about.boot_id,
-            labels: about.labels,
-            capacity: Some(about.capacity.into()),
-            peer_address: about.peer_address.to_string(),
-            underlay_ip: about.underlay_ip.to_string(),
-            capabilities: Some(about.capabilities.into()),
+            boot_id: info.boot_id,
+            labels: info.labels,
+            capacity: Some(info.capacity.into()),
+            peer_address: info.peer_address.to_string(),
+            underlay_ip: info.underlay_ip.to_string(),
+            capabilities: Some(info.capabilities.into()),
             protocol: crate::version::newest(crate::version::AGENT_PROTOCOL),
             oldest_protocol: crate::version::AGENT_PROTOCOL,
             ..wire::Hello::default()
@@ -206,10 +206,10 @@ impl From<(NodeName, About)> for wire::Hello {
     }
 }
 
-impl TryFrom<wire::Hello> for (NodeName, About) {
-    type Error = Invalid;
-    fn try_from(hello: wire::Hello) -> Result<Self, Invalid> {
-        let about = About {
+impl TryFrom<wire::Hello> for (NodeName, NodeInfo) {
+    type Error = ValidationError;
+    fn try_from(hello: wire::Hello) -> Result<Self, ValidationError> {
+        let info = NodeInfo {
             boot_id: hello.boot_id,
             labels: hello.labels,
             capacity: super::required(hello.capacity, "capacity")?.into(),
@@ -218,10 +218,10 @@ impl TryFrom<wire::Hello> for (NodeName, About) {
             capabilities: hello.capabilities.unwrap_or_default().into(),
         };
         // Reported usage is clamped to the capacity, so the capacity must be bounded, too.
-        if about.capacity.cpu_millis > 16 * CPU_MAX || about.capacity.memory_bytes > MEMORY_MAX {
-            return Err(Invalid::field("capacity", "exceeds the maximum supported node size"));
+        if info.capacity.cpu_millis > 16 * CPU_MAX || info.capacity.memory_bytes > MEMORY_MAX {
+            return Err(ValidationError::field("capacity", "exceeds the maximum supported node size"));
         }
-        Ok((parsed(&hello.name, "name")?, about))
+        Ok((parsed(&hello.name, "name")?, info))
     }
 }
 
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_of_an_absurd_size_is_refused() {
+    fn oversized_node_is_rejected() {
         let hello = |cpu_millis| wire::Hello {
             name: "a".into(),
             capacity: Some(wire::Quantities { cpu_millis: Some(cpu_millis), ..Default::default() }),
@@ -267,7 +267,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            [64_000, u64::MAX].map(|cpu| <(NodeName, About)>::try_from(hello(cpu)).is_ok()),
+            [64_000, u64::MAX].map(|cpu| <(NodeName, NodeInfo)>::try_from(hello(cpu)).is_ok()),
             [true, false]
         );
     }

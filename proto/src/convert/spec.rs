@@ -1,9 +1,9 @@
 //! Conversions for workload specs. A field that is unset or zero on the wire takes its default.
 
-use super::{Invalid, required};
+use super::{ValidationError, required};
 use crate::v1 as wire;
 use dray_model::ids::WorkloadName;
-use dray_model::image::{PullPolicy, normalised};
+use dray_model::image::{PullPolicy, normalized};
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
 use dray_model::sandbox::Ulimits;
 use dray_model::spec::{self, Labels, MigrationOverrides, Template, WorkloadSpec};
@@ -20,18 +20,18 @@ pub fn checked_workload(
     name: &str,
     labels: &Labels,
     spec: Option<wire::WorkloadSpec>,
-) -> Result<WorkloadSpec, Invalid> {
+) -> Result<WorkloadSpec, ValidationError> {
     let mut spec = WorkloadSpec::try_from(required(spec, "spec")?)?;
     let mut violations = violations(name, labels, &spec);
     violations.extend(schedule_violations(&spec));
     if !violations.is_empty() {
-        return Err(Invalid { violations });
+        return Err(ValidationError { violations });
     }
     for container in &mut spec.template.containers {
-        container.image = normalised(&container.image);
+        container.image = normalized(&container.image);
     }
     spec.template = spec.template.without_pins();
-    Ok(spec.completed())
+    Ok(spec.with_defaults())
 }
 
 /// Implements the conversions for a protobuf enum whose `UNSPECIFIED` value maps to `$zero`, usually the
@@ -45,8 +45,8 @@ macro_rules! enumeration {
         }
 
         impl TryFrom<wire::$wire> for $model {
-            type Error = Invalid;
-            fn try_from(value: wire::$wire) -> Result<Self, Invalid> {
+            type Error = ValidationError;
+            fn try_from(value: wire::$wire) -> Result<Self, ValidationError> {
                 match value {
                     wire::$wire::Unspecified => $zero,
                     $(wire::$wire::$variant => Ok(<$model>::$variant)),+
@@ -58,21 +58,21 @@ macro_rules! enumeration {
 
 pub(super) use enumeration as defaulting;
 
-enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.type", "is required")), { Service, Daemon, Job, Cron });
+enumeration!(spec::WorkloadKind, WorkloadKind, Err(ValidationError::field("spec.type", "is required")), { Service, Daemon, Job, Cron });
 enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfNotPresent, Always, Never });
 enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
 enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
 enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
 enumeration!(spec::OnTimeout, OnTimeout, Ok(Self::default()), { Cancel, Force, PostCopy });
 enumeration!(spec::Verification, Verification, Ok(Self::default()), { State, Contents });
-enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(Invalid::field("spec.onNodeLoss", "is required")), { Restart, Wait, Restore });
+enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(ValidationError::field("spec.onNodeLoss", "is required")), { Restart, Wait, Restore });
 
-pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, Invalid>
+pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, ValidationError>
 where
     W: TryFrom<i32>,
-    M: TryFrom<W, Error = Invalid>,
+    M: TryFrom<W, Error = ValidationError>,
 {
-    let unknown = |_| Invalid::field(field, format!("unsupported value {number}"));
+    let unknown = |_| ValidationError::field(field, format!("unsupported value {number}"));
     M::try_from(W::try_from(number).map_err(unknown)?)
 }
 
@@ -121,8 +121,8 @@ impl From<spec::NetworkPolicy> for wire::NetworkPolicy {
 }
 
 impl TryFrom<wire::NetworkPolicy> for spec::NetworkPolicy {
-    type Error = Invalid;
-    fn try_from(policy: wire::NetworkPolicy) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(policy: wire::NetworkPolicy) -> Result<Self, ValidationError> {
         let names = |from: wire::AllowFrom| {
             from.workloads.iter().map(|name| super::parsed(name, "spec.allowFrom")).collect::<Result<_, _>>()
         };
@@ -139,8 +139,8 @@ pub(super) fn session_affinity(of_client: bool) -> spec::SessionAffinity {
 }
 
 impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, ValidationError> {
         let automatic = spec.migration.and_then(|policy| policy.automatic).unwrap_or(true);
         let migration = overrides_from_wire(spec.migration.unwrap_or_default(), "spec.migration.")?;
         let network = spec::NetworkPolicy::try_from(spec.network.unwrap_or_default())?;
@@ -206,7 +206,7 @@ impl From<spec::MigrationPolicy> for wire::MigrationPolicy {
 pub fn overrides_from_wire(
     policy: wire::MigrationPolicy,
     prefix: &str,
-) -> Result<MigrationOverrides, Invalid> {
+) -> Result<MigrationOverrides, ValidationError> {
     let time = |ms: u64| Some(ms).filter(|ms| *ms > 0).map(Duration::from_millis);
     let mode = enumerated::<wire::MigrationMode, _>(policy.mode, &format!("{prefix}mode"))?;
     let on_timeout = enumerated::<wire::OnTimeout, _>(policy.on_timeout, &format!("{prefix}onTimeout"))?;
@@ -247,7 +247,7 @@ impl From<Template> for wire::Template {
 ///
 /// # Errors
 /// Returns a violation for the first field that can't be converted.
-pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid> {
+pub fn template_from_wire(template: wire::Template) -> Result<Template, ValidationError> {
     let restart = template.restart.unwrap_or_default();
     let policy = spec::RestartPolicy::default();
     Ok(Template {
@@ -258,7 +258,7 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
             backoff_max: duration(restart.backoff_max_ms, policy.backoff_max),
             retries: restart.retries,
         },
-        stop_signal: filled(template.stop_signal),
+        stop_signal: non_empty(template.stop_signal),
         termination_grace_period: template
             .termination_grace_period_ms
             .map_or_else(Template::default_termination_grace_period, Duration::from_millis),
@@ -272,7 +272,7 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
 }
 
 /// Maps an empty string, which means unset on the wire, to `None`.
-fn filled(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
@@ -313,8 +313,8 @@ impl From<spec::Container> for wire::Container {
 }
 
 impl TryFrom<wire::Container> for spec::Container {
-    type Error = Invalid;
-    fn try_from(c: wire::Container) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(c: wire::Container) -> Result<Self, ValidationError> {
         let resources = c.resources.unwrap_or_default();
         Ok(spec::Container {
             name: c.name,
@@ -323,8 +323,8 @@ impl TryFrom<wire::Container> for spec::Container {
             args: c.args,
             env: super::each(c.env)?,
             ports: super::each(c.ports)?,
-            working_dir: filled(c.working_dir),
-            user: filled(c.user),
+            working_dir: non_empty(c.working_dir),
+            user: non_empty(c.user),
             resources: spec::Resources {
                 requests: resources.requests.unwrap_or_default().into(),
                 limits: resources.limits.unwrap_or_default().into(),
@@ -417,11 +417,12 @@ impl From<spec::Port> for wire::Port {
 }
 
 impl TryFrom<wire::Port> for spec::Port {
-    type Error = Invalid;
-    fn try_from(port: wire::Port) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(port: wire::Port) -> Result<Self, ValidationError> {
         let field = "spec.template.containers[0].ports";
-        let number =
-            |port| u16::try_from(port).map_err(|_| Invalid::field(field, format!("invalid port {port}")));
+        let number = |port| {
+            u16::try_from(port).map_err(|_| ValidationError::field(field, format!("invalid port {port}")))
+        };
         Ok(spec::Port {
             name: port.name,
             port: number(port.port)?,
@@ -479,14 +480,14 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_survives_the_wire() {
+    fn spec_round_trips() {
         let spec = sample();
         let wire = wire::WorkloadSpec::from(spec.clone());
         assert_eq!(checked_workload("redis", &Labels::new(), Some(wire)), Ok(spec));
     }
 
     #[test]
-    fn a_job_has_the_defaults_of_its_kind() {
+    fn job_defaults_are_applied() {
         let kind = wire::WorkloadKind::Cron.into();
         let template = wire::WorkloadSpec::from(sample())
             .template
@@ -505,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_has_the_name_that_the_cluster_knows() {
+    fn image_reference_is_normalized() {
         let mut wire = wire::WorkloadSpec::from(sample());
         wire.template.as_mut().unwrap().containers[0].image = "redis".into();
         let spec = checked_workload("redis", &Labels::new(), Some(wire)).unwrap();
@@ -513,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_field() {
         let mut wire = wire::WorkloadSpec::from(sample());
         wire.kind = 9;
         let error = checked_workload("redis", &Labels::new(), Some(wire)).unwrap_err();

@@ -1,12 +1,12 @@
 //! Conversions for rolling updates and revisions.
 
-use super::Invalid;
+use super::ValidationError;
 use super::spec::{defaulting, duration, enumerated, millis};
 use crate::v1 as wire;
-use dray_model::update::{OnFailure, Order, Origin, Revision, Rollout, UpdatePolicy};
+use dray_model::update::{OnFailure, Revision, RevisionOrigin, Rollout, UpdateOrder, UpdatePolicy};
 use std::time::Duration;
 
-defaulting!(Order, Order, Ok(Self::default()), { StopFirst, StartFirst });
+defaulting!(UpdateOrder, UpdateOrder, Ok(Self::default()), { StopFirst, StartFirst });
 
 impl From<UpdatePolicy> for wire::UpdatePolicy {
     fn from(policy: UpdatePolicy) -> Self {
@@ -19,21 +19,21 @@ impl From<UpdatePolicy> for wire::UpdatePolicy {
             min_ready_ms: Some(millis(policy.min_ready)),
             progress_deadline_ms: millis(policy.progress_deadline),
             on_failure: on_failure.into(),
-            order: wire::Order::from(policy.order).into(),
+            order: wire::UpdateOrder::from(policy.order).into(),
         }
     }
 }
 
 impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
-    type Error = Invalid;
-    fn try_from(policy: wire::UpdatePolicy) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(policy: wire::UpdatePolicy) -> Result<Self, ValidationError> {
         let default = UpdatePolicy::default();
         let on_failure = match wire::OnFailure::try_from(policy.on_failure) {
             Ok(wire::OnFailure::Unspecified | wire::OnFailure::Rollback) => OnFailure::Rollback,
             Ok(wire::OnFailure::Pause) => OnFailure::Pause,
             Err(unknown) => {
                 let problem = format!("unsupported value {}", unknown.0);
-                return Err(Invalid::field("spec.update.onFailure", problem));
+                return Err(ValidationError::field("spec.update.onFailure", problem));
             }
         };
         Ok(UpdatePolicy {
@@ -41,7 +41,7 @@ impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
             min_ready: policy.min_ready_ms.map_or(default.min_ready, Duration::from_millis),
             progress_deadline: duration(policy.progress_deadline_ms, default.progress_deadline),
             on_failure,
-            order: enumerated::<wire::Order, _>(policy.order, "spec.update.order")?,
+            order: enumerated::<wire::UpdateOrder, _>(policy.order, "spec.update.order")?,
         })
     }
 }
@@ -54,25 +54,25 @@ impl From<Rollout> for wire::Rollout {
 
 impl From<(u64, Revision)> for wire::Revision {
     fn from((number, revision): (u64, Revision)) -> Self {
-        let (origin, like) = match revision.origin {
-            Origin::Apply => (wire::RevisionOrigin::Apply, 0),
-            Origin::Restart => (wire::RevisionOrigin::Restart, 0),
-            Origin::Undo { to } => (wire::RevisionOrigin::Undo, to),
-            Origin::Rollback { to } => (wire::RevisionOrigin::Rollback, to),
+        let (origin, copy_of) = match revision.origin {
+            RevisionOrigin::Apply => (wire::RevisionOrigin::Apply, 0),
+            RevisionOrigin::Restart => (wire::RevisionOrigin::Restart, 0),
+            RevisionOrigin::Undo { to } => (wire::RevisionOrigin::Undo, to),
+            RevisionOrigin::Rollback { to } => (wire::RevisionOrigin::Rollback, to),
         };
-        let (failed_task, failure, last_words) = revision
+        let (failed_task, failure, last_logs) = revision
             .failure
-            .map(|failure| (failure.task.into(), failure.why, failure.said))
+            .map(|failure| (failure.task.into(), failure.reason, failure.last_logs))
             .unwrap_or_default();
         wire::Revision {
             number,
             created_ms: revision.created_ms,
             origin: origin.into(),
-            like,
+            copy_of,
             image: revision.image,
             failed_task,
             failure,
-            last_words,
+            last_logs,
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::v1 as wire;
 use dray_model::TaskId;
-use dray_model::usage::{History, NodeUsage, TaskUsage, UsageHistories};
+use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory};
 
 impl From<TaskUsage> for wire::TaskUsage {
     fn from(usage: TaskUsage) -> Self {
@@ -48,7 +48,7 @@ impl From<&wire::UsageReport> for NodeUsage {
 
 /// Converts usage histories to their protobuf message.
 pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
-    let one = |history: &History| wire::UsageHistory {
+    let one = |history: &UsageHistory| wire::UsageHistory {
         cpu_millis: history.slots(),
         span_ms: history.span_ms,
         peak_bytes: history.peak_bytes,
@@ -61,7 +61,7 @@ pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
 /// Converts usage histories from a protobuf message that was received at `now_ms`.
 pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> UsageHistories {
     let one = |one: &wire::UsageHistory| {
-        let mut history = History::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
+        let mut history = UsageHistory::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
         history.growth_bytes_per_s = one.growth_bytes_per_s;
         history
     };

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 pub struct Admission {
     lease_ms: u64,
     /// Start and end of the latest period in which this process knew of a leader, ignoring short gaps.
-    led_ms: Option<(u64, u64)>,
+    leader_known_ms: Option<(u64, u64)>,
     /// Whether the log is known to be the one that agents have been following.
     is_trusted: bool,
     roll_call: RollCall,
@@ -33,26 +33,26 @@ pub struct Admission {
 #[derive(Debug, Clone, Default)]
 struct RollCall {
     term: u64,
-    answered: BTreeSet<NodeName>,
+    responded: BTreeSet<NodeName>,
     is_over: bool,
 }
 
 impl Admission {
     /// Creates the admission state of a newly started process, which doesn't trust its log yet.
     pub fn new(lease_ms: u64) -> Admission {
-        Admission { lease_ms, led_ms: None, is_trusted: false, roll_call: RollCall::default() }
+        Admission { lease_ms, leader_known_ms: None, is_trusted: false, roll_call: RollCall::default() }
     }
 
     /// Records whether this scheduler knows of a leader (possibly itself). Call several times per lease, on
     /// followers too.
     pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
         // A gap of up to half a lease is too short for a restore from backup.
-        if self.led_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
+        if self.leader_known_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
             self.is_trusted = false;
         }
         if has_leader {
-            let since_ms = self.led_ms.map_or(now_ms, |(since_ms, _)| since_ms);
-            self.led_ms = Some((since_ms, now_ms));
+            let since_ms = self.leader_known_ms.map_or(now_ms, |(since_ms, _)| since_ms);
+            self.leader_known_ms = Some((since_ms, now_ms));
             self.is_trusted |= now_ms - since_ms >= self.lease_ms;
         }
         // A process that sees its cluster being bootstrapped has missed nothing.
@@ -61,14 +61,14 @@ impl Admission {
 
     /// Whether the node has responded to the roll call in this term. Such a node can't legitimately be ahead
     /// of the log, so a malicious node can't put the cluster on hold repeatedly.
-    pub fn has_answered(&mut self, term: u64, node: &NodeName) -> bool {
-        self.roll_call_of(term).answered.contains(node)
+    pub fn has_responded(&mut self, term: u64, node: &NodeName) -> bool {
+        self.roll_call_of(term).responded.contains(node)
     }
 
     /// Records a node's roll call response: the log contains either the node's position or the hold that the
     /// node caused.
-    pub fn note_answer(&mut self, term: u64, node: &NodeName) {
-        self.roll_call_of(term).answered.insert(node.clone());
+    pub fn record_response(&mut self, term: u64, node: &NodeName) {
+        self.roll_call_of(term).responded.insert(node.clone());
     }
 
     /// Whether the leader of this term may plan and serve agents.
@@ -76,7 +76,7 @@ impl Admission {
         let is_trusted = self.is_trusted;
         let roll_call = self.roll_call_of(term);
         let mut ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-        if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.answered.contains(&node.name))) {
+        if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.responded.contains(&node.name))) {
             roll_call.is_over = true;
             self.is_trusted = true;
         }
@@ -94,7 +94,7 @@ impl Admission {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Identity;
+    use crate::state::ClusterIdentity;
     use crate::testing::cluster;
     use dray_model::ClusterId;
 
@@ -102,7 +102,7 @@ mod tests {
 
     fn two_nodes() -> State {
         let mut state = cluster(2);
-        *state.identity_mut() = Identity::new(ClusterId(1));
+        *state.identity_mut() = ClusterIdentity::new(ClusterId(1));
         state
     }
 
@@ -112,18 +112,18 @@ mod tests {
     }
 
     #[test]
-    fn after_an_outage_all_ready_nodes_must_answer() {
+    fn roll_call_waits_for_all_ready_nodes() {
         let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
         observe(&mut admission, true, 0..200);
-        admission.note_answer(2, &"node-1".parse().unwrap());
-        admission.note_answer(3, &"node-2".parse().unwrap());
+        admission.record_response(2, &"node-1".parse().unwrap());
+        admission.record_response(3, &"node-2".parse().unwrap());
         assert!(!admission.is_open(&state, 3), "node-1 responded in an earlier term");
-        admission.note_answer(3, &"node-1".parse().unwrap());
+        admission.record_response(3, &"node-1".parse().unwrap());
         assert!(admission.is_open(&state, 3));
     }
 
     #[test]
-    fn a_roll_call_ends_after_a_lease_and_a_failover_needs_none() {
+    fn roll_call_expires_and_is_skipped_on_failover() {
         let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
         observe(&mut admission, true, 0..1_000);
         assert!(!admission.is_open(&state, 2));

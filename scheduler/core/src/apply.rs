@@ -11,25 +11,25 @@
 mod abort;
 mod balancing;
 mod checkpoints;
-mod copies;
+mod cluster_version;
 mod daemons;
-mod departure;
-mod difference;
 mod failover;
-mod growth;
 mod hold;
 mod images;
 mod jobs;
-mod levels;
 mod migrations;
 mod network;
+mod node_removal;
 mod nodes;
 mod pause;
 mod report;
 mod secrets;
+mod spec_diff;
 mod tasks;
 mod unknown_volumes;
 mod updates;
+mod volume_expansion;
+mod volume_replicas;
 mod volumes;
 mod workloads;
 
@@ -38,11 +38,11 @@ pub use unknown_volumes::plan_record_volumes;
 use crate::codec::digest_of;
 use crate::command::{Command, Op};
 use crate::outcome::{Outcome, Reply};
-use crate::place::Aim;
+use crate::place::TargetSelection;
 use crate::refusal::Refusal;
-use crate::state::{Known, State};
-use checkpoints::{Imported, Wanted};
-use dray_model::event::Level as Severity;
+use crate::state::{RequestLookup, State};
+use checkpoints::{CheckpointImport, CheckpointRequest};
+use dray_model::event::EventLevel as Severity;
 
 /// Applies the command in the log entry at `index`.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
@@ -54,26 +54,26 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     };
     state.set_user(None);
     let changes = state.take_changes();
-    let concerned = state.take_concerned();
-    Outcome { result, changes, concerned }
+    let affected = state.take_affected();
+    Outcome { result, changes, affected }
 }
 
 /// Whether a node's report contains nothing new. Every node reports its full state after an election, which
 /// would otherwise cost one log entry per node.
-pub fn is_known(state: &State, op: &Op) -> bool {
+pub fn is_redundant(state: &State, op: &Op) -> bool {
     let Op::Report { node, session: _, tasks, migrations, images, checkpoints, all_checkpoints, .. } = op
     else {
         return false;
     };
-    let Op::Report { discarded_volumes, copies, disk_pressure, .. } = op else { return false };
+    let Op::Report { discarded_volumes, replicas, disk_pressure, .. } = op else { return false };
     migrations.is_empty()
         && discarded_volumes.is_empty()
-        && copies.is_empty()
+        && replicas.is_empty()
         && disk_pressure.is_none_or(|now| state.node(node).is_some_and(|node| node.disk_pressure == now))
-        && tasks.iter().all(|report| report::is_known(state, node, report))
-        && images.iter().all(|report| images::is_known(state, node, report))
-        && checkpoints.iter().all(|report| checkpoints::is_known(state, node, report))
-        && !(*all_checkpoints && checkpoints::unnamed(state, node, checkpoints).next().is_some())
+        && tasks.iter().all(|report| report::is_redundant(state, node, report))
+        && images.iter().all(|report| images::is_redundant(state, node, report))
+        && checkpoints.iter().all(|report| checkpoints::is_redundant(state, node, report))
+        && !(*all_checkpoints && checkpoints::unreported(state, node, checkpoints).next().is_some())
 }
 
 /// Removes the items that don't concern the reporting node from a report, so that they never reach the log.
@@ -88,16 +88,16 @@ pub fn drop_foreign(state: &State, op: &mut Op) {
 }
 
 /// Applies an entry without a command, such as the no-op that Raft appends at the start of a term.
-pub fn apply_nothing(state: &mut State, index: u64) {
+pub fn apply_noop(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
 
 fn apply_once(state: &mut State, id: &str, op: &Op) -> Result<Reply, Refusal> {
-    let digest = digest_of(&op.as_asked());
+    let digest = digest_of(&op.without_choices());
     match state.requests().look_up(id, digest) {
-        Known::Repeated(reply) => return Ok(reply.clone()),
-        Known::Reused => return Err(Refusal::RequestIdReused { id: id.to_owned() }),
-        Known::New => {}
+        RequestLookup::Repeated(reply) => return Ok(reply.clone()),
+        RequestLookup::Reused => return Err(Refusal::RequestIdReused { id: id.to_owned() }),
+        RequestLookup::New => {}
     }
     let reply = apply_op(state, op)?;
     state.requests_mut().remember(id, digest, reply.clone());
@@ -105,9 +105,9 @@ fn apply_once(state: &mut State, id: &str, op: &Op) -> Result<Reply, Refusal> {
 }
 
 /// Applies a batch of independent operations. Refused operations have no effect and are skipped.
-fn apply_steps(state: &mut State, steps: &[Op]) -> Reply {
+fn apply_batch(state: &mut State, steps: &[Op]) -> Reply {
     let done = steps.iter().filter(|step| apply_op(state, step).is_ok()).count();
-    Reply::Steps { done: u32::try_from(done).unwrap_or(u32::MAX) }
+    Reply::Batch { done: u32::try_from(done).unwrap_or(u32::MAX) }
 }
 
 #[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
@@ -116,7 +116,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
     match op {
         Op::ApplyWorkload { name, labels, spec, etag } => {
             workloads::apply(state, name, labels, spec, etag.as_deref())
-                .map(|reply| secrets::catch_up(state, name, reply))
+                .map(|reply| secrets::refresh_pins(state, name, reply))
         }
         Op::ScaleWorkload { name, replicas, etag } => {
             workloads::scale(state, name, *replicas, etag.as_deref())
@@ -131,53 +131,55 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::ForceFailover { task } => failover::force(state, task),
         Op::MoveVolume { id, node } => failover::request_move(state, id, node),
         Op::PromoteReplica { id } => failover::promote(state, id),
-        Op::NoteReplicationError { id, reason } => copies::note_error(state, id, reason),
-        Op::CopyVolume { id, node } => copies::begin(state, id, node),
-        Op::EndCopy { id } => copies::end(state, id),
-        Op::TakeOver { task } => failover::take_over(state, task),
+        Op::RecordReplicationError { id, reason } => volume_replicas::record_error(state, id, reason),
+        Op::StartReplication { id, node } => volume_replicas::start(state, id, node),
+        Op::StopReplication { id } => volume_replicas::stop(state, id),
+        Op::FailOver { task } => failover::fail_over(state, task),
         Op::RemoveWorkload { name } => workloads::remove(state, name),
         Op::UndoWorkload { name, to, etag } => updates::undo(state, name, *to, etag.as_deref()),
-        Op::HoldUpdate { name, paused } => updates::hold(state, name, *paused),
-        Op::BeginRun { workload, due_ms } => jobs::begin(state, workload, *due_ms),
-        Op::SkipRun { workload, due_ms, why } => jobs::skip(state, workload, *due_ms, why),
-        Op::EndRun { workload, revision, failure } => {
-            jobs::end(state, workload, *revision, failure.as_deref())
+        Op::PauseUpdate { name, paused } => updates::set_paused(state, name, *paused),
+        Op::StartRun { workload, due_ms } => jobs::start_run(state, workload, *due_ms),
+        Op::SkipRun { workload, due_ms, why } => jobs::skip_run(state, workload, *due_ms, why),
+        Op::FinishRun { workload, revision, failure } => {
+            jobs::finish_run(state, workload, *revision, failure.as_deref())
         }
-        Op::SettleUpdate { workload, revision } => updates::settle(state, workload, *revision),
+        Op::CompleteUpdate { workload, revision } => updates::complete(state, workload, *revision),
         Op::FailUpdate { workload, revision, failure } => updates::fail(state, workload, *revision, failure),
         Op::RecordEvent { object, reason, message } => {
             state.event(Severity::Info, object.clone(), reason, message.clone());
             Ok(Reply::Done)
         }
         Op::LabelNode { node, changes } => nodes::label(state, node, changes),
-        Op::RecordWarnings { node, session, warnings } => nodes::warn(state, node, *session, warnings),
-        Op::NoteSilence { node, session, silent } => nodes::note_silence(state, node, *session, *silent),
-        Op::SettleDrain { node, blocked } => nodes::settle_drain(state, node, blocked),
+        Op::RecordWarnings { node, session, warnings } => {
+            nodes::record_warnings(state, node, *session, warnings)
+        }
+        Op::RecordSilence { node, session, silent } => nodes::record_silence(state, node, *session, *silent),
+        Op::RecordDrainResult { node, blocked } => nodes::record_drain_result(state, node, blocked),
         Op::Cordon { node } => nodes::cordon(state, node),
         Op::Uncordon { node } => nodes::uncordon(state, node),
         Op::Drain { node } => nodes::drain(state, node),
-        Op::RegisterNode { name, about } => nodes::register(state, name, about),
-        Op::DeleteNode { node, force } => departure::delete(state, node, *force),
-        Op::RemoveNode { node } => departure::remove(state, node),
-        Op::RaiseLevel { to } => levels::raise(state, *to),
-        Op::TestNextLevel => Ok(Reply::Done),
-        Op::ChooseCouncil { members } => levels::choose_council(state, members),
-        Op::SettleCouncil { since } => levels::settle_council(state, *since),
-        Op::Steps { steps } => Ok(apply_steps(state, steps)),
-        Op::LoseNode { node, session } => nodes::lose(state, node, *session),
+        Op::RegisterNode { name, info } => nodes::register(state, name, info),
+        Op::DeleteNode { node, force } => node_removal::delete(state, node, *force),
+        Op::RemoveNode { node } => node_removal::remove(state, node),
+        Op::RaiseClusterVersion { to } => cluster_version::raise(state, *to),
+        Op::TestNextVersion => Ok(Reply::Done),
+        Op::ChooseWitnesses { members } => cluster_version::choose_witnesses(state, members),
+        Op::PruneWitnessSets { since } => cluster_version::prune_witness_sets(state, *since),
+        Op::Batch { steps } => Ok(apply_batch(state, steps)),
+        Op::MarkNodeLost { node, session } => nodes::mark_lost(state, node, *session),
         Op::ImportImage { node, reference, digest, size_bytes } => {
             images::import(state, node, reference, digest, *size_bytes)
         }
         Op::DeleteImage { reference } => images::delete(state, reference),
         Op::PutSecret { id, values, mode, deferred, project } => {
-            secrets::put(state, &secrets::Put { id, given: values, mode: *mode, deferred, project })
+            secrets::put(state, &secrets::PutSecretArgs { id, given: values, mode: *mode, deferred, project })
         }
         Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let aim = match (target, chosen) {
-                (Some(target), _) => Aim::At(target),
-                (None, Some(chosen)) => Aim::Chosen(chosen),
-                (None, None) => Aim::Best,
+                (Some(target), _) => TargetSelection::Node(target),
+                (None, Some(chosen)) => TargetSelection::Chosen(chosen),
+                (None, None) => TargetSelection::Best,
             };
             migrations::create(state, tasks, aim, overrides, reason)
         }
@@ -189,7 +191,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::Preempt(preemption) => balancing::preempt(state, preemption),
         Op::Autoscale { name, etag, replicas, reason } => {
             workloads::scale(state, name, *replicas, Some(etag))
-                .inspect(|_| workloads::note(state, name, "Autoscaled", reason.clone()))
+                .inspect(|_| workloads::record_event(state, name, "Autoscaled", reason.clone()))
         }
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)
@@ -205,38 +207,38 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             checkpoints,
             all_checkpoints,
             discarded_volumes,
-            copies,
+            replicas: copies,
             disk_pressure,
         } => {
             nodes::check_session(state, node, *session)?;
             volumes::discarded(state, node, discarded_volumes);
-            copies::news(state, node, copies);
-            disk_pressure.iter().for_each(|now| nodes::note_disk_pressure(state, node, *now));
+            volume_replicas::apply_reports(state, node, copies);
+            disk_pressure.iter().for_each(|now| nodes::record_disk_pressure(state, node, *now));
             if *all_checkpoints {
-                checkpoints::forget_unnamed(state, node, checkpoints);
+                checkpoints::forget_unreported(state, node, checkpoints);
             }
             report::report(state, node, tasks, migrations, images, checkpoints)
         }
         Op::CreateCheckpoint { task, name, leave_running, base, origin } => {
             let (name, base) = (name.as_ref(), base.as_ref());
             let (leave_running, origin) = (*leave_running, *origin);
-            checkpoints::create(state, &Wanted { task, name, leave_running, base, origin })
+            checkpoints::create(state, &CheckpointRequest { task, name, leave_running, base, origin })
         }
         Op::DeleteCheckpoint { name } => checkpoints::delete(state, name),
         Op::RestoreCheckpoint { name, as_workload } => {
             checkpoints::restore(state, name, as_workload.as_ref())
         }
-        Op::ImportCheckpoint { node, name, subject, file, figures, needs } => {
-            checkpoints::import(state, node, name, &Imported { subject, file, figures, needs })
+        Op::ImportCheckpoint { node, name, subject, file, stats, needs } => {
+            checkpoints::import(state, node, name, &CheckpointImport { subject, file, figures: stats, needs })
         }
-        Op::FailCheckpoint { name, failure } => checkpoints::give_up(state, name, failure),
+        Op::FailCheckpoint { name, failure } => checkpoints::time_out(state, name, failure),
         Op::ReleaseFiles => checkpoints::release(state),
         Op::CreateTask { workload, slot } => tasks::create(state, workload, *slot),
         Op::Place { task, node } => tasks::place(state, task, node),
         Op::PauseTask { task, paused } => pause::set(state, task, *paused),
         Op::StopTask { task } => tasks::stop_planned(state, task),
         Op::RemoveTask { task } => tasks::remove(state, task),
-        Op::HoldCluster { node, seen } => hold::begin(state, node, *seen),
+        Op::HoldCluster { node, seen } => hold::start(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
         Op::ResumeCluster => hold::resume(state),
         // Handled by the Raft replica; no effect on the state.
@@ -246,6 +248,6 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
 
 /// Refuses a stale command. `what` is the precondition that held when the command was planned and no longer
 /// does.
-fn overtaken(what: String) -> Refusal {
-    Refusal::Overtaken { what }
+fn stale(what: String) -> Refusal {
+    Refusal::Stale { what }
 }

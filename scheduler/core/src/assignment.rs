@@ -2,7 +2,7 @@
 //! sent, and sends the difference.
 //!
 //! The cost of computing an assignment depends on the node's size, not the cluster's. The daemon recomputes
-//! it only if a log entry affected the node ([`crate::outcome::Concerned`]), or to refresh the list of
+//! it only if a log entry affected the node ([`crate::outcome::AffectedNodes`]), or to refresh the list of
 //! holders of an image that the node lacks ([`lacks_images`]).
 //!
 //! An agent may run or thaw an instance only if `tasks` lists it at its epoch with `Run`, and no undecided
@@ -11,33 +11,35 @@
 
 mod checkpoints;
 
-pub use checkpoints::Duties;
+pub use checkpoints::CheckpointAssignments;
 
 use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::assignment::{
-    Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, TaskAssignment,
-    VolumeAssignment, VolumeDuty,
+    Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, TaskAssignment, VolumeAction,
+    VolumeAssignment,
 };
 use dray_model::ids::{Epoch, MigrationId, NodeName};
 use dray_model::image::Image;
-use dray_model::migration::{Freeze, Side};
+use dray_model::migration::{FreezeTrigger, Side};
 use dray_model::spec::{Container, NodeLossPolicy};
-use dray_model::{Desired, Liveness, Migration, MigrationPhase, Node, Task, TaskPhase, Volume, VolumeDir};
+use dray_model::{
+    DesiredState, Liveness, Migration, MigrationPhase, Node, Task, TaskPhase, Volume, VolumeDir,
+};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Maximum number of image holders listed for a node that lacks the image.
-const HOLDERS_TOLD: usize = 4;
+const IMAGE_HOLDERS_MAX: usize = 4;
 
 /// Computes everything that a node must run and know. The generation is the index of the last applied entry;
 /// assignments that differ only in generation are equivalent.
 pub fn assignment(state: &State, node: &NodeName) -> Assignment {
-    assignment_with(state, node, &Duties::of(state))
+    assignment_with(state, node, &CheckpointAssignments::of(state))
 }
 
 /// Like [`assignment`], but with precomputed checkpoint assignments.
-pub fn assignment_with(state: &State, node: &NodeName, duties: &Duties) -> Assignment {
+pub fn assignment_with(state: &State, node: &NodeName, assignments: &CheckpointAssignments) -> Assignment {
     Assignment {
         generation: state.applied(),
         position: state.identity().position(),
@@ -46,16 +48,16 @@ pub fn assignment_with(state: &State, node: &NodeName, duties: &Duties) -> Assig
         routes: routes(state, node),
         peers: peers(state, node),
         images: images(state, node),
-        checkpoints: duties.of_node(node),
+        checkpoints: assignments.of_node(node),
         volumes: volumes(state, node),
     }
 }
 
 /// The diff to send to a node whose last assignment was `sent`, or `None` if nothing changed. A new witness
 /// set always produces a diff, even an empty one, because the leader waits for all nodes to acknowledge it.
-pub fn news(state: &State, sent: &Assignment, next: &Assignment) -> Option<AssignmentDiff> {
+pub fn diff_to_send(state: &State, sent: &Assignment, next: &Assignment) -> Option<AssignmentDiff> {
     let diff = sent.diff(next);
-    let must_know = state.councils().since() > sent.generation;
+    let must_know = state.witnesses().since() > sent.generation;
     (!diff.is_empty() || must_know).then_some(diff)
 }
 
@@ -63,14 +65,14 @@ pub fn news(state: &State, sent: &Assignment, next: &Assignment) -> Option<Assig
 /// assignment, so the caller should recompute it after a while.
 pub fn lacks_images(state: &State, node: &NodeName, assignment: &Assignment) -> bool {
     let is_here = |reference: &str| state.images().get(reference).is_none_or(|i| i.holders.contains(node));
-    assignment.images.values().any(|image| !image.surplus && !is_here(&image.reference))
+    assignment.images.values().any(|image| !image.unused && !is_here(&image.reference))
 }
 
 /// The tasks that the node owns and hasn't stopped.
 fn tasks<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = TaskAssignment> + use<'a> {
     let live = state.tasks_on(node).filter(|task| task.observed.phase != TaskPhase::Stopped);
     live.filter_map(move |task| {
-        let on_node_loss = state.grants().on_node_loss(&task.id);
+        let on_node_loss = state.epoch_grants().on_node_loss(&task.id);
         task_assignment(state, node, task, task.epoch, on_node_loss)
     })
 }
@@ -95,12 +97,12 @@ fn task_assignment(
         ip: task.ip,
         desired: task.desired,
         image: image.map(|image| image_assignment(state, node, image)),
-        companion_images: template.companions().filter_map(image_of).collect(),
+        secondary_images: template.secondary_containers().filter_map(image_of).collect(),
         on_node_loss,
         restarts: task.observed.restarts,
         restore: task.restore.clone(),
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
-        ended: state.has_ended(task),
+        finished: state.has_exited(task),
         paused: task.paused,
         network: state.workload(&task.id.workload).map(|w| w.spec.network()).unwrap_or_default(),
     })
@@ -116,29 +118,29 @@ fn volume_assignment(volume: &Volume) -> VolumeAssignment {
 }
 
 /// A node's volume actions: directories to remove, and replicas to send or store.
-fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeDuty> {
-    let discarded = state.volumes().discarded_on(node).map(|dir| (dir.clone(), VolumeDuty::Discard));
+fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> {
+    let discarded = state.volumes().discarded_on(node).map(|dir| (dir.clone(), VolumeAction::Discard));
     let copied = state.volumes().records().values().filter_map(|volume| {
-        let copy = volume.copy.as_ref()?;
+        let copy = volume.replica.as_ref()?;
         if copy.node == *node {
             let (from, size_bytes) = (volume.node.clone(), volume.size_bytes);
-            return Some((copy.dir.clone(), VolumeDuty::Keep { from, size_bytes }));
+            return Some((copy.dir.clone(), VolumeAction::Keep { from, size_bytes }));
         }
-        let to = state.node(&copy.node).filter(|_| volume.node == *node)?.about.peer_address;
+        let to = state.node(&copy.node).filter(|_| volume.node == *node)?.info.peer_address;
         let group = VolumeGroup::of(state, volume);
         // A volume group is only sent as a whole, and an in-sync replica needs no update.
         group.replica_node().filter(|_| !group.is_in_sync())?;
         let every = group.policy().unwrap_or_default().interval;
-        let duty = VolumeDuty::Send {
+        let assignment = VolumeAction::Send {
             node: copy.node.clone(),
             to,
-            copy: copy.dir.clone(),
-            every_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
+            replica_dir: copy.dir.clone(),
+            interval_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
             group: group.first().dir.clone(),
             generation: volume.generation,
             idle: group.is_idle(),
         };
-        Some((volume.dir.clone(), duty))
+        Some((volume.dir.clone(), assignment))
     });
     discarded.chain(copied).collect()
 }
@@ -164,7 +166,7 @@ fn side(migration: &Migration, node: &NodeName) -> Option<Side> {
         | MigrationPhase::Restored
         | MigrationPhase::Committed => (true, true),
         // During post-copy the target still fetches memory from the source.
-        MigrationPhase::Resumed => (true, migration.lends()),
+        MigrationPhase::Resumed => (true, migration.is_postcopy_pending()),
         MigrationPhase::Filled => (true, false),
         MigrationPhase::Cleaned | MigrationPhase::Aborted => (false, false),
     };
@@ -189,10 +191,11 @@ fn migration_assignment(
     };
     let (task, peer) = (state.task(&migration.task)?, state.node(peer)?);
     let on_node_loss = state.workload(&task.id.workload)?.spec.node_loss();
-    let incoming = Task { desired: Desired::Run, restore: None, ..task.clone() };
+    let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
     let incoming = task_assignment(state, node, &incoming, migration.epoch.next(), on_node_loss)?;
     // Until the commit, the volumes belong to the source, and the target writes to separate directories.
-    let copy = |volume: VolumeAssignment| VolumeAssignment { dir: volume.dir.moved(migration.id), ..volume };
+    let copy =
+        |volume: VolumeAssignment| VolumeAssignment { dir: volume.dir.for_migration(migration.id), ..volume };
     let volumes = match migration.is_undecided() {
         true => incoming.volumes.into_iter().map(copy).collect(),
         false => incoming.volumes,
@@ -203,8 +206,8 @@ fn migration_assignment(
         phase: migration.phase,
         task: TaskAssignment { volumes, ..incoming },
         peer: peer.name.clone(),
-        peer_address: peer.about.peer_address,
-        terms: migration.terms,
+        peer_address: peer.info.peer_address,
+        params: migration.params,
         freeze: freeze(state, migration),
         peer_lost: peer.liveness == Liveness::Lost,
         deadline_ms: migration.deadline_ms,
@@ -213,13 +216,13 @@ fn migration_assignment(
 
 /// When the source should freeze the task. Members of a migration group wait until all of them have
 /// converged.
-fn freeze(state: &State, migration: &Migration) -> Freeze {
+fn freeze(state: &State, migration: &Migration) -> FreezeTrigger {
     if migration.forced {
-        return Freeze::Now;
+        return FreezeTrigger::Now;
     }
-    let Some(group) = migration.group else { return Freeze::WhenReady };
+    let Some(group) = migration.group else { return FreezeTrigger::WhenReady };
     let ready = state.group(group).all(|member| member.phase >= MigrationPhase::Converged);
-    if ready { Freeze::Now } else { Freeze::Wait }
+    if ready { FreezeTrigger::Now } else { FreezeTrigger::Wait }
 }
 
 /// Maps the IP of each task that migrates to or from this node to its owner's underlay IP. The node looks up
@@ -227,7 +230,7 @@ fn freeze(state: &State, migration: &Migration) -> Freeze {
 fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     let elsewhere = |task: &Task| {
         let owner = task.node.as_ref().filter(|owner| *owner != here)?;
-        Some((task.ip, state.node(owner)?.about.underlay_ip))
+        Some((task.ip, state.node(owner)?.info.underlay_ip))
     };
     let moving = state.migrations().values().filter(|migration| side(migration, here).is_some());
     moving.filter_map(|migration| elsewhere(state.task(&migration.task)?)).collect()
@@ -236,11 +239,11 @@ fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
 /// The witness nodes that this node queries when there is no leader.
 fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
     let peer = |node: &Node| PeerNode {
-        peer_address: node.about.peer_address,
-        underlay_ip: node.about.underlay_ip,
+        peer_address: node.info.peer_address,
+        underlay_ip: node.info.underlay_ip,
         overlay_ip: node.overlay_ip,
     };
-    let members = state.councils().present().filter_map(|name| state.node(name));
+    let members = state.witnesses().current().filter_map(|name| state.node(name));
     let others = members.filter(|node| node.name != *here);
     others.map(|node| (node.name.clone(), peer(node))).collect()
 }
@@ -253,14 +256,14 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     let incoming = incoming.filter_map(|m| state.task(&m.task)).map(|task| (task, task.revision));
     let templates = run.chain(incoming).filter_map(|(task, r)| state.template(&task.id.workload, r));
     let used = templates.flat_map(|template| template.images()).filter_map(|image| state.image(image));
-    let former = state.former_images();
-    let is_needed = |image: &&Image| !image.is_former() || former.contains(image.reference.as_str());
+    let former = state.superseded_images_in_use();
+    let is_needed = |image: &&Image| !image.is_superseded() || former.contains(image.reference.as_str());
     let (needed, surplus): (Vec<&Image>, Vec<&Image>) = state.images().values().partition(is_needed);
-    let kept = needed.into_iter().filter(|image| state.keepers(image).contains(node));
+    let kept = needed.into_iter().filter(|image| state.image_keepers(image).contains(node));
     let dropped = surplus.into_iter().filter(|image| image.holders.contains(node));
     let held = used.chain(kept).map(|image| image_assignment(state, node, image));
     let dropped =
-        dropped.map(|image| ImageAssignment { surplus: true, ..image_assignment(state, node, image) });
+        dropped.map(|image| ImageAssignment { unused: true, ..image_assignment(state, node, image) });
     held.chain(dropped).map(|image| (image.reference.clone(), image)).collect()
 }
 
@@ -269,11 +272,11 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
 fn image_assignment(state: &State, here: &NodeName, image: &Image) -> ImageAssignment {
     let holders = if image.holders.contains(here) { Vec::new() } else { holders(state, here, image) };
     let (reference, digest) = (image.reference.clone(), image.digest.clone());
-    ImageAssignment { reference, digest, holders, surplus: false }
+    ImageAssignment { reference, digest, holders, unused: false }
 }
 
 fn holders(state: &State, here: &NodeName, image: &Image) -> Vec<SocketAddr> {
     let after = image.holders.range::<NodeName, _>(here..).chain(image.holders.range::<NodeName, _>(..here));
     let ready = after.filter_map(|name| state.node(name)).filter(|node| node.liveness == Liveness::Ready);
-    ready.take(HOLDERS_TOLD).map(|node| node.about.peer_address).collect()
+    ready.take(IMAGE_HOLDERS_MAX).map(|node| node.info.peer_address).collect()
 }

@@ -23,14 +23,14 @@ mod relief;
 mod rounds;
 mod rules;
 
-pub use crate::command::Trigger;
+pub use crate::command::RebalanceTrigger;
 pub use explain::{Explanation, explain_node, explain_task, recommended_requests};
 pub use planner::expected_freeze_ms;
 pub use rounds::Balancer;
 
 use crate::command::{PlannedMigration, Preemption};
-use crate::load::{Loads, NodeLoad};
-use crate::outcome::Blocked;
+use crate::load::{ClusterLoad, NodeLoad};
+use crate::outcome::BlockedTask;
 use crate::state::State;
 use dray_model::NodeName;
 use dray_model::balancer::BalancerMode;
@@ -49,19 +49,24 @@ pub struct BalancePlan {
     pub preemptions: Vec<Preemption>,
     /// A sample of tasks that would benefit from a migration but are blocked. Only filled for user-triggered
     /// plans.
-    pub blocked: Vec<Blocked>,
+    pub blocked: Vec<BlockedTask>,
     /// Projected load of each node that the plan affects.
     pub loads: BTreeMap<NodeName, NodeLoad>,
 }
 
 /// Plans one round of balancing.
-pub fn balance(state: &State, loads: &Loads, now_ms: u64, trigger: Trigger) -> BalancePlan {
-    planned(state, loads, now_ms, trigger).finish()
+pub fn balance(state: &State, loads: &ClusterLoad, now_ms: u64, trigger: RebalanceTrigger) -> BalancePlan {
+    run_passes(state, loads, now_ms, trigger).finish()
 }
 
-fn planned<'a>(state: &'a State, loads: &'a Loads, now_ms: u64, trigger: Trigger) -> Planner<'a> {
+fn run_passes<'a>(
+    state: &'a State,
+    loads: &'a ClusterLoad,
+    now_ms: u64,
+    trigger: RebalanceTrigger,
+) -> Planner<'a> {
     let mut planner = Planner::new(state, loads, now_ms, trigger);
-    planner.run(capacity::make_capacity);
+    planner.run(capacity::free_capacity);
     planner.run(rules::restore_hard_rules);
     planner.run(relief::relieve);
     if !planner.is_quiet {

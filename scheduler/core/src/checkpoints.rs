@@ -5,11 +5,11 @@
 
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::checkpoint::Origin;
+use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::node::Capabilities;
 use dray_model::spec::NodeLossPolicy;
-use dray_model::{Checkpoint, CheckpointPhase, Desired, Task, TaskPhase, Workload};
+use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Iterates over a checkpoint and then its chain of bases.
@@ -19,14 +19,17 @@ pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item 
 }
 
 /// The task's in-progress checkpoint, if any.
-pub(crate) fn taking<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
+pub(crate) fn in_progress<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
     state.checkpoints().values().find(|c| c.phase == CheckpointPhase::Taking && c.subject.task == *task)
 }
 
 /// The nodes that should hold each checkpoint file: those assigned a share of it, and those restoring a task
 /// from it. Each also needs the checkpoint's bases.
-pub(crate) fn wanted(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
-    let shares = state.checkpoints().values().map(|checkpoint| (checkpoint, state.share(&checkpoint.name)));
+pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
+    let shares = state
+        .checkpoints()
+        .values()
+        .map(|checkpoint| (checkpoint, state.checkpoint_keepers(&checkpoint.name)));
     let restored = state.restoring().filter_map(|(task, checkpoint)| {
         Some((state.checkpoint(checkpoint)?, std::slice::from_ref(task.node.as_ref()?)))
     });
@@ -41,8 +44,8 @@ pub(crate) fn wanted(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeN
 
 /// The checkpoint files that have more holders than needed, each with its desired holders. A file is omitted
 /// until all desired holders have it, because a released node deletes its copy, which might be the last.
-pub(crate) fn surplus(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
-    let surplus = wanted(state).into_iter().filter(|(name, nodes)| {
+pub(crate) fn over_replicated(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
+    let surplus = desired_holders(state).into_iter().filter(|(name, nodes)| {
         let holders = state.checkpoint(name).map(|checkpoint| &checkpoint.holders);
         let all_have_it = |holders: &BTreeSet<NodeName>| nodes.iter().all(|node| holders.contains(*node));
         !nodes.is_empty() && holders.is_some_and(|all| all.len() > nodes.len() && all_have_it(all))
@@ -56,7 +59,7 @@ fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
 }
 
 /// Whether every file in the checkpoint's chain is on a ready node.
-pub(crate) fn is_at_hand(state: &State, checkpoint: &Checkpoint) -> bool {
+pub(crate) fn is_available(state: &State, checkpoint: &Checkpoint) -> bool {
     chain(state, checkpoint).all(|one| has_holder(state, one))
 }
 
@@ -71,7 +74,7 @@ pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Che
         return Err(Refusal::CheckpointNotReady { name: name.clone(), why: why_not_ready(checkpoint) });
     }
     match chain(state, checkpoint).find(|one| !has_holder(state, one)) {
-        Some(missing) => Err(Refusal::NobodyHas { name: name.clone(), nodes: holders(missing) }),
+        Some(missing) => Err(Refusal::CheckpointUnavailable { name: name.clone(), nodes: holders(missing) }),
         None => Ok(checkpoint),
     }
 }
@@ -86,76 +89,86 @@ fn why_not_ready(checkpoint: &Checkpoint) -> String {
 
 fn holders(checkpoint: &Checkpoint) -> String {
     let names: Vec<&str> = checkpoint.holders.iter().map(NodeName::as_str).collect();
-    if names.is_empty() { "no node holds the file".into() } else { format!("last held by {}", names.join(", ")) }
+    if names.is_empty() {
+        "no node holds the file".into()
+    } else {
+        format!("last held by {}", names.join(", "))
+    }
 }
 
 /// What a task is started from when it is placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Start<'a> {
+pub(crate) enum StartSource<'a> {
     /// The task's image.
-    Afresh,
+    Image,
     /// The task's image, because the desired checkpoint can't be used.
-    Instead { why: String },
-    From(&'a Checkpoint),
+    ImageFallback {
+        why: String,
+    },
+    Checkpoint(&'a Checkpoint),
 }
 
 /// Chooses what an unowned task starts from: the checkpoint that a user requested, its newest checkpoint if
 /// its node was lost and `onNodeLoss` is `restore`, or else its image.
-pub(crate) fn start<'a>(state: &'a State, task: &Task, workload: &Workload) -> Start<'a> {
+pub(crate) fn start_source<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
         return match state.checkpoint(name) {
-            Some(chosen) if template.is_some_and(|now| chosen.subject.spec.template.goes_on_as(now)) => {
-                Start::From(chosen)
+            Some(chosen)
+                if template.is_some_and(|now| chosen.subject.spec.template.can_update_in_place(now)) =>
+            {
+                StartSource::Checkpoint(chosen)
             }
-            Some(_) => Start::Instead { why: format!("checkpoint {name} was taken with a different template") },
-            None => Start::Instead { why: format!("checkpoint {name} no longer exists") },
+            Some(_) => StartSource::ImageFallback {
+                why: format!("checkpoint {name} was taken with a different template"),
+            },
+            None => StartSource::ImageFallback { why: format!("checkpoint {name} no longer exists") },
         };
     }
     let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
-        NodeLossPolicy::Restore if lost && task.desired == Desired::Run => newest(state, task, workload),
-        NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => Start::Afresh,
+        NodeLossPolicy::Restore if lost && task.desired == DesiredState::Run => newest(state, task, workload),
+        NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => StartSource::Image,
     }
 }
 
 /// The newest checkpoint that the task could be restored from now.
-fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> Start<'a> {
+fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     let found = state.checkpoints().values().filter(|c| {
         // Ignore earlier revisions, even with the same template: restarting a workload is meant to discard
         // its state.
         let same = c.subject.task == task.id && c.subject.revision == workload.revision;
         // Ignore checkpoints of an earlier task with the same name, and imported ones.
-        let own = c.created_ms >= task.created_ms && c.reason != Origin::Import;
-        same && own && c.is_ready() && is_at_hand(state, c)
+        let own = c.created_ms >= task.created_ms && c.reason != CheckpointOrigin::Import;
+        same && own && c.is_ready() && is_available(state, c)
     });
     match found.max_by_key(|c| (c.file.as_ref().map(|file| file.at_ms), &c.name)) {
-        Some(newest) => Start::From(newest),
-        None => Start::Instead { why: "the task has no restorable checkpoint".into() },
+        Some(newest) => StartSource::Checkpoint(newest),
+        None => StartSource::ImageFallback { why: "the task has no restorable checkpoint".into() },
     }
 }
 
 /// The checkpoint to restore a task from after its node rebooted, chosen as after a node loss. Tasks with
 /// volumes get none, because the volumes survive a reboot and are newer than any checkpoint.
-pub(crate) fn after_boot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
+pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
     let workload = state.workload(&task.id.workload).filter(|workload| !workload.deleting)?;
     let template = &workload.spec.template;
     let has_ended = matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
     // The node retries an interrupted restore on its own.
-    let was_cut_off = task.desired == Desired::Run && !has_ended && task.restore.is_none();
+    let was_cut_off = task.desired == DesiredState::Run && !has_ended && task.restore.is_none();
     let goes_back = workload.spec.node_loss() == NodeLossPolicy::Restore && !template.has_volumes();
     if !was_cut_off || !goes_back || state.is_fenced(task) {
         return None;
     }
     match newest(state, task, workload) {
-        Start::From(checkpoint) => Some(checkpoint),
-        Start::Afresh | Start::Instead { .. } => None,
+        StartSource::Checkpoint(checkpoint) => Some(checkpoint),
+        StartSource::Image | StartSource::ImageFallback { .. } => None,
     }
 }
 
 /// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as far as they
 /// are known.
-pub(crate) fn needed(state: &State, checkpoint: &Checkpoint) -> Capabilities {
-    let taker = || state.node(&checkpoint.node).map(|node| &node.about.capabilities);
+pub(crate) fn required_capabilities(state: &State, checkpoint: &Checkpoint) -> Capabilities {
+    let taker = || state.node(&checkpoint.node).map(|node| &node.info.capabilities);
     checkpoint.needs.as_deref().or_else(taker).cloned().unwrap_or_default()
 }

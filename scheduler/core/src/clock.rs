@@ -8,15 +8,15 @@
 #[derive(Debug, Default)]
 pub struct Clock {
     /// Offset of this clock from the monotonic clock. Never decreases.
-    ahead_ms: u64,
+    offset_ms: u64,
 }
 
 impl Clock {
     /// Returns the current time in Unix milliseconds, given the machine's wall clock (`wall_ms`), its
     /// monotonic clock (`run_ms`) and the log's clock (`logged_ms`, see [`crate::State::clock_ms`]).
-    pub fn now_ms(&mut self, wall_ms: u64, run_ms: u64, logged_ms: u64) -> u64 {
-        self.ahead_ms = self.ahead_ms.max(wall_ms.max(logged_ms).saturating_sub(run_ms));
-        run_ms + self.ahead_ms
+    pub fn now_ms(&mut self, wall_ms: u64, monotonic_ms: u64, logged_ms: u64) -> u64 {
+        self.offset_ms = self.offset_ms.max(wall_ms.max(logged_ms).saturating_sub(monotonic_ms));
+        monotonic_ms + self.offset_ms
     }
 }
 
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_on_from_the_latest_time_there_was() {
+    fn never_goes_back_or_stops() {
         let mut clock = Clock::default();
         for (wall_ms, run_ms, logged_ms, now_ms) in [
             (1_000, 5, 0, 1_000),

@@ -5,27 +5,22 @@ use crate::command::{Command, Op};
 use crate::hash::digest;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
-use crate::state::{State, Tables};
+use crate::state::{State, StateTables};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The encoding version. Increment it whenever the shape of encoded data changes. Adding an optional field
 /// that is omitted at its default value doesn't count as a change.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 
 /// An error decoding a command, result or snapshot. In each variant, `what` names the expected value.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("failed to decode {what}: input is empty")]
-    Empty {
-        what: &'static str,
-    },
+    Empty { what: &'static str },
     /// The data was written with a different encoding version.
     #[error("failed to decode {what}: unsupported encoding version {version} (expected {VERSION})")]
-    Version {
-        what: &'static str,
-        version: u8,
-    },
+    Version { what: &'static str, version: u8 },
     /// The JSON is malformed or doesn't match the expected type.
     #[error("failed to decode {what}")]
     Shape {
@@ -75,13 +70,13 @@ pub fn encode_state(state: &State) -> Result<Vec<u8>, EncodeError> {
     encode_tables(state.tables())
 }
 
-pub(crate) fn encode_tables(tables: &Tables) -> Result<Vec<u8>, EncodeError> {
+pub(crate) fn encode_tables(tables: &StateTables) -> Result<Vec<u8>, EncodeError> {
     encode("the state", tables)
 }
 
 /// Decodes the replicated state from a snapshot.
 pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
-    decode::<Tables>("the state", bytes).map(State::from_tables)
+    decode::<StateTables>("the state", bytes).map(State::from_tables)
 }
 
 /// The Dray release. A [`fingerprint`] is comparable only within one release, because another may encode the
@@ -93,8 +88,8 @@ pub fn fingerprint(state: &State) -> Result<u64, EncodeError> {
     fingerprint_of(state.tables().clone())
 }
 
-pub(crate) fn fingerprint_of(tables: Tables) -> Result<u64, EncodeError> {
-    encode("the state", &tables.without_words()).map(|bytes| digest(&bytes))
+pub(crate) fn fingerprint_of(tables: StateTables) -> Result<u64, EncodeError> {
+    encode("the state", &tables.without_messages()).map(|bytes| digest(&bytes))
 }
 
 /// The digest of an operation's encoding, used to detect a request id that is reused for a different request.

@@ -1,23 +1,23 @@
 //! The commands that change the cluster state. Each command is one log entry and contains everything needed
 //! to apply it, including the leader's time.
 
-use crate::level::Level;
-use crate::outcome::Blocked;
-use dray_model::assignment::{CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport};
+use crate::outcome::BlockedTask;
+use crate::version::ClusterVersion;
+use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
 use dray_model::balancer::{BalancerMode, QuietHours};
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin, Subject};
+use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::node::{About, Capabilities, LabelChanges};
-use dray_model::secret::{PutMode, SecretId, Values};
+use dray_model::node::{Capabilities, LabelChanges, NodeInfo};
+use dray_model::secret::{PutMode, SealedValues, SecretId};
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
-use dray_model::update::Failure;
+use dray_model::update::TaskFailure;
 use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The initiator of a balancing plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Trigger {
+pub enum RebalanceTrigger {
     /// The leader's balancer. Quiet hours apply, and nodes without recent usage metrics are skipped.
     Automatic,
     /// A user, with the maximum number of migrations that they allow.
@@ -79,7 +79,7 @@ pub enum Op {
         etag: Option<String>,
     },
     /// Pauses or resumes a workload's rolling update.
-    HoldUpdate {
+    PauseUpdate {
         name: WorkloadName,
         /// `true` to pause the update, `false` to resume it.
         paused: bool,
@@ -100,9 +100,7 @@ pub enum Op {
         volumes: bool,
     },
     /// Deletes a volume and its data.
-    DeleteVolume {
-        id: VolumeId,
-    },
+    DeleteVolume { id: VolumeId },
     /// Attaches a volume to a slot. The slot's current volume takes the attached volume's old name.
     AttachVolume {
         id: VolumeId,
@@ -117,9 +115,7 @@ pub enum Op {
         volumes: Vec<ImportedVolume>,
     },
     /// Fails a task on a lost node over to its volume replica, regardless of replication lag.
-    ForceFailover {
-        task: TaskId,
-    },
+    ForceFailover { task: TaskId },
     /// Requests that an idle consistency group of volumes be moved to another node.
     MoveVolume {
         /// Any volume of the consistency group.
@@ -129,11 +125,7 @@ pub enum Op {
     },
     /// Records an event without changing anything else, such as an audit event for a user's access or a
     /// balancer suggestion.
-    RecordEvent {
-        object: String,
-        reason: String,
-        message: String,
-    },
+    RecordEvent { object: String, reason: String, message: String },
     /// Changes a node's labels, overriding those that its agent reports.
     LabelNode {
         node: NodeName,
@@ -141,17 +133,11 @@ pub enum Op {
         changes: LabelChanges,
     },
     /// Marks a node as unschedulable.
-    Cordon {
-        node: NodeName,
-    },
+    Cordon { node: NodeName },
     /// Marks a node as schedulable, and ends any drain.
-    Uncordon {
-        node: NodeName,
-    },
+    Uncordon { node: NodeName },
     /// Cordons a node and migrates its tasks to other nodes.
-    Drain {
-        node: NodeName,
-    },
+    Drain { node: NodeName },
     /// Requests the migration of tasks. Multiple tasks form a migration group: they are frozen together, and
     /// either all migrate or none does.
     CreateMigration {
@@ -169,24 +155,18 @@ pub enum Op {
         chosen: Option<BTreeMap<TaskId, NodeName>>,
     },
     /// Raises the cluster version by one.
-    RaiseLevel {
-        to: Level,
-    },
-    /// A no-op that requires [`Level::TEST_NEXT`]. Simulates an operation added by a later release.
-    TestNextLevel,
+    RaiseClusterVersion { to: ClusterVersion },
+    /// A no-op that requires [`ClusterVersion::TEST_NEXT`]. Simulates an operation added by a later release.
+    TestNextVersion,
     /// Chooses the witness nodes that agents query when there is no leader.
-    ChooseCouncil {
-        members: BTreeSet<NodeName>,
-    },
+    ChooseWitnesses { members: BTreeSet<NodeName> },
     /// Drops the witness sets older than one that all nodes have acknowledged.
-    SettleCouncil {
+    PruneWitnessSets {
         /// Index of the log entry that chose the acknowledged witness set.
         since: u64,
     },
     /// Applies a batch of planned operations in order, skipping those that are refused.
-    Steps {
-        steps: Vec<Op>,
-    },
+    Batch { steps: Vec<Op> },
     /// Marks a node as permanently shut down.
     DeleteNode {
         node: NodeName,
@@ -194,12 +174,10 @@ pub enum Op {
         force: bool,
     },
     /// Removes a node that is both deleted and lost from the state.
-    RemoveNode {
-        node: NodeName,
-    },
+    RemoveNode { node: NodeName },
     /// Requests the migrations of a balancing plan, skipping those that are no longer possible.
     Rebalance {
-        trigger: Trigger,
+        trigger: RebalanceTrigger,
         /// The migrations that the proposer planned.
         chosen: Vec<PlannedMigration>,
     },
@@ -211,11 +189,7 @@ pub enum Op {
         quiet_hours: Option<Vec<QuietHours>>,
     },
     /// Adds and removes taints of a node.
-    TaintNode {
-        node: NodeName,
-        add: BTreeSet<String>,
-        remove: BTreeSet<String>,
-    },
+    TaintNode { node: NodeName, add: BTreeSet<String>, remove: BTreeSet<String> },
     /// Stops tasks to free capacity for a higher-priority task.
     Preempt(Preemption),
     /// Scales a workload based on its CPU usage.
@@ -246,14 +220,12 @@ pub enum Op {
         size_bytes: u64,
     },
     /// Untags an image. Nodes remove its content once nothing uses it.
-    DeleteImage {
-        reference: String,
-    },
+    DeleteImage { reference: String },
     /// Creates or updates a secret, and propagates changed values to the workloads that use them.
     PutSecret {
         id: SecretId,
         /// The values, already encrypted by the proposer.
-        values: Values,
+        values: SealedValues,
         /// What to do if the secret already exists.
         mode: PutMode,
         /// Workloads that get no new revision now, because the user is about to apply them.
@@ -262,9 +234,7 @@ pub enum Op {
         project: String,
     },
     /// Deletes an unused secret.
-    DeleteSecret {
-        id: SecretId,
-    },
+    DeleteSecret { id: SecretId },
     /// Requests a checkpoint of a task from its node.
     CreateCheckpoint {
         task: TaskId,
@@ -274,12 +244,10 @@ pub enum Op {
         leave_running: bool,
         /// The base for an incremental checkpoint.
         base: Option<CheckpointName>,
-        origin: Origin,
+        origin: CheckpointOrigin,
     },
     /// Deletes a checkpoint, canceling it if it is in progress.
-    DeleteCheckpoint {
-        name: CheckpointName,
-    },
+    DeleteCheckpoint { name: CheckpointName },
     /// Restores a task from a checkpoint.
     RestoreCheckpoint {
         name: CheckpointName,
@@ -292,10 +260,10 @@ pub enum Op {
         node: NodeName,
         name: CheckpointName,
         /// The task and spec that the checkpoint was taken of.
-        subject: Box<Subject>,
+        subject: Box<CheckpointSubject>,
         file: CheckpointFile,
         /// Statistics from when the checkpoint was taken.
-        figures: CheckpointFigures,
+        stats: CheckpointStats,
         /// The capabilities that a node needs to restore the checkpoint.
         needs: Box<Capabilities>,
     },
@@ -305,11 +273,11 @@ pub enum Op {
     RegisterNode {
         name: NodeName,
         /// The node's description, as reported by its agent.
-        about: Box<About>,
+        info: Box<NodeInfo>,
     },
     /// Marks a node as lost because its heartbeats stopped. Has no effect if the node has started another
     /// session since.
-    LoseNode {
+    MarkNodeLost {
         node: NodeName,
         /// The session whose heartbeats stopped.
         session: u64,
@@ -323,7 +291,7 @@ pub enum Op {
         warnings: Vec<(String, String)>,
     },
     /// Records that a node's heartbeats have stopped arriving, or have resumed.
-    NoteSilence {
+    RecordSilence {
         node: NodeName,
         /// The session that the heartbeats belong to.
         session: u64,
@@ -352,36 +320,30 @@ pub enum Op {
         discarded_volumes: Vec<VolumeDir>,
         /// Snapshots that the node's volume replicas have stored, and replication failures.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        copies: Vec<CopyReport>,
+        replicas: Vec<ReplicaReport>,
         /// Whether the node's disk is nearly full. `None` if unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         disk_pressure: Option<bool>,
     },
 
     /// Creates the task for one slot of a workload.
-    CreateTask {
-        workload: WorkloadName,
-        slot: u32,
-    },
+    CreateTask { workload: WorkloadName, slot: u32 },
     /// Assigns an unowned task to a node, with a new epoch and the workload's current revision.
-    Place {
-        task: TaskId,
-        node: NodeName,
-    },
+    Place { task: TaskId, node: NodeName },
     /// Starts replicating a consistency group of volumes to a node. A complete replica on another node is
     /// retired.
-    CopyVolume {
+    StartReplication {
         /// Any volume of the consistency group.
         id: VolumeId,
         node: NodeName,
     },
     /// Stops replicating a consistency group of volumes, and discards its replicas.
-    EndCopy {
+    StopReplication {
         /// Any volume of the consistency group.
         id: VolumeId,
     },
     /// Records why the replica of a consistency group is lagging or missing.
-    NoteReplicationError {
+    RecordReplicationError {
         /// Any volume of the consistency group.
         id: VolumeId,
         /// Human-readable reason.
@@ -393,9 +355,7 @@ pub enum Op {
         id: VolumeId,
     },
     /// Fails a task over to its volume replicas because the primary's node is lost.
-    TakeOver {
-        task: TaskId,
-    },
+    FailOver { task: TaskId },
     /// Starts a queued migration and the rest of its group.
     ReserveMigration {
         /// The migration, or the first member of a group.
@@ -413,10 +373,10 @@ pub enum Op {
         id: MigrationId,
     },
     /// Records that a drain has no more tasks that it can migrate.
-    SettleDrain {
+    RecordDrainResult {
         node: NodeName,
         /// The tasks that can't leave the node, with reasons.
-        blocked: Vec<Blocked>,
+        blocked: Vec<BlockedTask>,
     },
     /// Fails a checkpoint that has exceeded its deadline.
     FailCheckpoint {
@@ -428,13 +388,9 @@ pub enum Op {
     /// and stop counting as holders as of this entry.
     ReleaseFiles,
     /// Requests that a task's node stop it.
-    StopTask {
-        task: TaskId,
-    },
+    StopTask { task: TaskId },
     /// Removes an unowned task from the state.
-    RemoveTask {
-        task: TaskId,
-    },
+    RemoveTask { task: TaskId },
     /// Puts the cluster on hold, because a node has seen an entry that this log lacks.
     HoldCluster {
         node: NodeName,
@@ -464,20 +420,17 @@ pub enum Op {
         digest: u64,
     },
     /// Completes a rolling update: all tasks of the workload run its current revision and are ready.
-    SettleUpdate {
-        workload: WorkloadName,
-        revision: u64,
-    },
+    CompleteUpdate { workload: WorkloadName, revision: u64 },
     /// Fails a rolling update because a task of the new revision failed. The workload is rolled back, or the
     /// update is paused.
     FailUpdate {
         workload: WorkloadName,
         revision: u64,
         /// The task failure. The proposer adds the task's last log lines.
-        failure: Box<Failure>,
+        failure: Box<TaskFailure>,
     },
     /// Starts a cron job's run that is due.
-    BeginRun {
+    StartRun {
         workload: WorkloadName,
         /// The run's scheduled time, in Unix milliseconds.
         due_ms: u64,
@@ -491,17 +444,15 @@ pub enum Op {
         why: String,
     },
     /// Records that a job's run has finished.
-    EndRun {
+    FinishRun {
         workload: WorkloadName,
         /// The run's revision.
         revision: u64,
         /// The failure, if the run failed. The proposer adds the task's last log lines.
-        failure: Option<Box<Failure>>,
+        failure: Option<Box<TaskFailure>>,
     },
     /// Removes a deleted workload that has no tasks left.
-    RemoveWorkload {
-        name: WorkloadName,
-    },
+    RemoveWorkload { name: WorkloadName },
 }
 
 /// One migration of a balancing plan.
@@ -537,7 +488,7 @@ pub struct ImportedVolume {
 
 impl Op {
     /// The operation without the proposer's choices, so that retries of the same request compare equal.
-    pub(crate) fn as_asked(&self) -> Op {
+    pub(crate) fn without_choices(&self) -> Op {
         let mut asked = self.clone();
         if let Op::CreateMigration { chosen, .. } = &mut asked {
             *chosen = None;
@@ -551,7 +502,7 @@ impl Op {
 
 impl Op {
     /// The minimum cluster version at which this operation may be appended to the log.
-    pub fn needs(&self) -> Level {
-        if matches!(self, Op::TestNextLevel) { Level::TEST_NEXT } else { Level::FIRST }
+    pub fn min_version(&self) -> ClusterVersion {
+        if matches!(self, Op::TestNextVersion) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }
     }
 }

@@ -1,7 +1,7 @@
 //! The scheduler's decision logic: commands ([`command`]), the replicated state ([`state`]), the state
 //! machine ([`apply()`]), the planner ([`plan()`]), load balancing ([`balance`]), node assignments
 //! ([`assignment()`]), failure detection ([`liveness`]), and a Raft voter ([`replica`]). Schedulers of
-//! different releases agree on a cluster version ([`level`]).
+//! different releases agree on a cluster version ([`version`]).
 //!
 //! This crate does no I/O and reads no clock: time, seeds and bytes are arguments, and results are values.
 //! The same commands in the same order produce the same state on every scheduler.
@@ -17,30 +17,30 @@ pub mod checkpoints;
 pub mod clock;
 pub mod codec;
 pub mod command;
-pub mod council;
+mod disruption_budget;
 pub mod hash;
-pub mod level;
 pub mod liveness;
 pub mod load;
-mod moves;
+mod migration_group;
 pub mod outcome;
 pub mod place;
 pub mod plan;
 pub mod refusal;
 pub mod replica;
 pub mod replication;
-mod spares;
 pub mod state;
 #[cfg(test)]
 mod testing;
+pub mod version;
+pub mod witness;
 
 pub use apply::apply;
-pub use assignment::{assignment, news};
+pub use assignment::{assignment, diff_to_send};
 pub use clock::Clock;
 pub use command::{Command, Op};
-pub use level::Level;
-pub use outcome::{Blocked, Change, Concerned, Outcome, Reply, WorkloadChange};
+pub use outcome::{AffectedNodes, BlockedTask, Change, Outcome, Reply, WorkloadChange};
 pub use plan::plan;
-pub use refusal::{Obstacle, Refusal};
+pub use refusal::{PlacementBlocker, Refusal};
 pub use replica::Replica;
 pub use state::State;
+pub use version::ClusterVersion;

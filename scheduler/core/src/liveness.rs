@@ -10,7 +10,7 @@
 //!   arrived. A deposed leader that doesn't know it yet thus can't extend a lease past its successor's
 //!   election.
 //! - Once the leader considers a session lost, it acknowledges nothing more in it and closes it (see
-//!   [`Tracker::heartbeat`]). The node starts a new session, which invalidates any pending command that marks
+//!   [`LivenessTracker::heartbeat`]). The node starts a new session, which invalidates any pending command that marks
 //!   the old one as lost.
 //! - An agent thaws containers frozen by an expired lease only after it has received the full assignment of
 //!   its new session.
@@ -28,7 +28,7 @@
 //!
 //! A deleted node never counts, because the user has declared its machine permanently shut down.
 
-pub(crate) mod council;
+pub(crate) mod witnesses;
 
 use crate::command::Op;
 use crate::state::State;
@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Heartbeat interval, lease duration and node loss timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
+pub struct HeartbeatTiming {
     /// Interval between an agent's heartbeats.
     pub heartbeat_ms: u64,
     /// How long an agent may run leased tasks after sending a heartbeat that was acknowledged.
@@ -47,13 +47,13 @@ pub struct Timing {
     pub loss_ms: u64,
 }
 
-impl Default for Timing {
-    fn default() -> Timing {
-        Timing { heartbeat_ms: 1_000, lease_ms: 7_000, loss_ms: 10_000 }
+impl Default for HeartbeatTiming {
+    fn default() -> HeartbeatTiming {
+        HeartbeatTiming { heartbeat_ms: 1_000, lease_ms: 7_000, loss_ms: 10_000 }
     }
 }
 
-impl Timing {
+impl HeartbeatTiming {
     /// Whether a lease always expires before the node is declared lost, with a margin of a quarter lease for
     /// clock drift and for freezing containers.
     pub fn is_safe(self) -> bool {
@@ -63,8 +63,8 @@ impl Timing {
 
 /// Tracks when the leader last received a heartbeat from each node.
 #[derive(Debug, Clone)]
-pub struct Tracker {
-    timing: Timing,
+pub struct LivenessTracker {
+    timing: HeartbeatTiming,
     elected_ms: u64,
     sessions: BTreeMap<NodeName, Session>,
 }
@@ -76,9 +76,9 @@ struct Session {
     /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't heard from the
     /// session.
     since_ms: Option<u64>,
-    heard_ms: u64,
+    last_heartbeat_ms: u64,
     /// Generation of the assignment that the node has acknowledged.
-    told: u64,
+    acked_generation: u64,
     /// Whether the session was declared lost. Its heartbeats are then rejected.
     lost: bool,
 }
@@ -86,48 +86,60 @@ struct Session {
 /// Counts for one witness set: the members that aren't deleted, and those of them in steady contact with the
 /// leader.
 #[derive(Debug, Clone, Copy)]
-struct Seats {
-    known: usize,
-    heard: usize,
+struct WitnessCounts {
+    total: usize,
+    in_contact: usize,
 }
 
 /// How the leader should respond to a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beat {
+pub enum HeartbeatAction {
     /// Acknowledge the heartbeat once leadership has been confirmed.
     Acknowledge,
     /// Close the session. The node must register again.
     Close,
 }
 
-impl Tracker {
+impl LivenessTracker {
     /// Creates the tracker of a newly elected leader. Times are milliseconds on the leader's monotonic clock.
-    pub fn new(timing: Timing, elected_ms: u64) -> Tracker {
-        Tracker { timing, elected_ms, sessions: BTreeMap::new() }
+    pub fn new(timing: HeartbeatTiming, elected_ms: u64) -> LivenessTracker {
+        LivenessTracker { timing, elected_ms, sessions: BTreeMap::new() }
     }
 
     /// Records the start of a session, after its registration has been applied.
     pub fn registered(&mut self, node: &NodeName, number: u64, now_ms: u64) {
         let over = |old: &Session| old.number > number || (old.number == number && old.lost);
         if !self.sessions.get(node).is_some_and(over) {
-            let begun = Session { number, since_ms: Some(now_ms), heard_ms: now_ms, told: 0, lost: false };
+            let begun = Session {
+                number,
+                since_ms: Some(now_ms),
+                last_heartbeat_ms: now_ms,
+                acked_generation: 0,
+                lost: false,
+            };
             self.sessions.insert(node.clone(), begun);
         }
     }
 
-    /// Records a heartbeat in a session that started under this leader. `told` is the generation of the
+    /// Records a heartbeat in a session that started under this leader. `acked_generation` is the generation of the
     /// node's current assignment.
-    pub fn heartbeat(&mut self, node: &NodeName, session: u64, told: u64, now_ms: u64) -> Beat {
+    pub fn heartbeat(
+        &mut self,
+        node: &NodeName,
+        session: u64,
+        acked_generation: u64,
+        now_ms: u64,
+    ) -> HeartbeatAction {
         let gap_ms = self.timing.lease_ms / 2;
         match self.sessions.get_mut(node) {
             Some(known) if known.number == session && !known.lost => {
-                let gap = now_ms.saturating_sub(known.heard_ms) >= gap_ms;
+                let gap = now_ms.saturating_sub(known.last_heartbeat_ms) >= gap_ms;
                 known.since_ms = known.since_ms.filter(|_| !gap).or(Some(now_ms));
-                known.heard_ms = now_ms;
-                known.told = told;
-                Beat::Acknowledge
+                known.last_heartbeat_ms = now_ms;
+                known.acked_generation = acked_generation;
+                HeartbeatAction::Acknowledge
             }
-            Some(_) | None => Beat::Close,
+            Some(_) | None => HeartbeatAction::Close,
         }
     }
 
@@ -135,34 +147,45 @@ impl Tracker {
     /// the state reflects it, in case a proposal was dropped.
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
-        let seats: Vec<Seats> =
-            state.councils().known_at(0).map(|council| self.seats(state, council, now_ms)).collect();
+        let seats: Vec<WitnessCounts> = state
+            .witnesses()
+            .known_at(0)
+            .map(|witnesses| self.count_witnesses(state, witnesses, now_ms))
+            .collect();
         for node in state.nodes().values() {
-            let session = self.meet(&node.name, state.session(&node.name).unwrap_or_default());
-            if node.liveness == Liveness::Ready && self.judge(state, node, session, &seats, now_ms) {
-                verdicts.push(Op::LoseNode { node: node.name.clone(), session: session.number });
+            let session = self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
+            if node.liveness == Liveness::Ready && self.check_lost(state, node, session, &seats, now_ms) {
+                verdicts.push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
         }
-        verdicts.extend(self.settle(state).or_else(|| choose(state)));
+        verdicts.extend(self.prune_witness_sets(state).or_else(|| choose(state)));
         verdicts
     }
 
     /// Returns a node's session, tracking it if necessary. For a session that started under an earlier
     /// leader, silence counts from this leader's election.
-    fn meet(&mut self, node: &NodeName, number: u64) -> Session {
+    fn ensure_session(&mut self, node: &NodeName, number: u64) -> Session {
         if let Some(known) = self.sessions.get(node) {
             return *known;
         }
-        let heard_ms = self.elected_ms;
-        let unseen = Session { number, since_ms: None, heard_ms, told: 0, lost: false };
+        let last_heartbeat_ms = self.elected_ms;
+        let unseen = Session { number, since_ms: None, last_heartbeat_ms, acked_generation: 0, lost: false };
         self.sessions.insert(node.clone(), unseen);
         unseen
     }
 
     /// Decides whether a session is lost. The decision is final.
-    fn judge(&mut self, state: &State, node: &Node, session: Session, seats: &[Seats], now_ms: u64) -> bool {
-        let silent = now_ms.saturating_sub(session.heard_ms) >= self.timing.loss_ms;
-        let lost = session.lost || (silent && (node.deleting || self.hears_enough(state, node, seats)));
+    fn check_lost(
+        &mut self,
+        state: &State,
+        node: &Node,
+        session: Session,
+        seats: &[WitnessCounts],
+        now_ms: u64,
+    ) -> bool {
+        let silent = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
+        let lost =
+            session.lost || (silent && (node.deleting || self.reaches_enough_witnesses(state, node, seats)));
         // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
@@ -173,23 +196,25 @@ impl Tracker {
 
     /// Whether the leader is in contact with enough witnesses that the silent node can't renew its leases on
     /// its own.
-    fn hears_enough(&self, state: &State, silent: &Node, seats: &[Seats]) -> bool {
-        let told = self.sessions.get(&silent.name).map_or(0, |session| session.told);
-        let known = state.councils().known_at(told).count();
-        let later = state.councils().known_at(told).zip(&seats[seats.len() - known..]);
-        later.into_iter().all(|(council, Seats { known, heard })| match council.contains(&silent.name) {
-            true => 2 * heard >= *known,
-            false => 2 * heard > *known,
+    fn reaches_enough_witnesses(&self, state: &State, silent: &Node, seats: &[WitnessCounts]) -> bool {
+        let acked_generation = self.sessions.get(&silent.name).map_or(0, |session| session.acked_generation);
+        let total = state.witnesses().known_at(acked_generation).count();
+        let later = state.witnesses().known_at(acked_generation).zip(&seats[seats.len() - total..]);
+        later.into_iter().all(|(witnesses, WitnessCounts { total, in_contact })| {
+            match witnesses.contains(&silent.name) {
+                true => 2 * in_contact >= *total,
+                false => 2 * in_contact > *total,
+            }
         })
     }
 
     /// Counts the witnesses that this leader is in contact with. Computed once for all silent nodes, of which
     /// there may be thousands.
-    fn seats(&self, state: &State, council: &BTreeSet<NodeName>, now_ms: u64) -> Seats {
+    fn count_witnesses(&self, state: &State, witnesses: &BTreeSet<NodeName>, now_ms: u64) -> WitnessCounts {
         let is_on = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
-        let known = council.iter().filter(is_on).count();
-        let heard = council.iter().filter(is_on).filter(|name| self.is_steady(name, now_ms)).count();
-        Seats { known, heard }
+        let total = witnesses.iter().filter(is_on).count();
+        let in_contact = witnesses.iter().filter(is_on).filter(|name| self.is_steady(name, now_ms)).count();
+        WitnessCounts { total, in_contact }
     }
 
     /// Whether this leader has been in continuous contact with a node for longer than a lease, and still is.
@@ -197,19 +222,20 @@ impl Tracker {
         let lease_ms = self.timing.lease_ms + self.timing.lease_ms / 4;
         self.sessions.get(node).is_some_and(|session| {
             let long = session.since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= lease_ms);
-            let lately = now_ms.saturating_sub(session.heard_ms) < self.timing.lease_ms / 2;
+            let lately = now_ms.saturating_sub(session.last_heartbeat_ms) < self.timing.lease_ms / 2;
             long && lately && !session.lost
         })
     }
 
     /// Returns the command that prunes older witness sets once all ready nodes have acknowledged a newer one.
     /// A lost node receives the current set before it runs anything again.
-    fn settle(&self, state: &State) -> Option<Op> {
-        state.councils().settled_at(u64::MAX)?;
+    fn prune_witness_sets(&self, state: &State) -> Option<Op> {
+        state.witnesses().acknowledged_at(u64::MAX)?;
         let live = state.nodes().values().filter(|node| node.liveness == Liveness::Ready && !node.deleting);
-        let told = live.map(|node| self.sessions.get(&node.name).map_or(0, |session| session.told));
-        let since = state.councils().settled_at(told.min().unwrap_or(u64::MAX))?;
-        Some(Op::SettleCouncil { since })
+        let acked_generations =
+            live.map(|node| self.sessions.get(&node.name).map_or(0, |session| session.acked_generation));
+        let since = state.witnesses().acknowledged_at(acked_generations.min().unwrap_or(u64::MAX))?;
+        Some(Op::PruneWitnessSets { since })
     }
 
     /// The ready nodes from which no heartbeat has arrived within half a lease.
@@ -223,33 +249,33 @@ impl Tracker {
 
     /// Returns the commands that mark nodes as silent or no longer silent. Users thus see a warning before a
     /// node's lease expires and its tasks are frozen.
-    pub fn silences(&self, state: &State, now_ms: u64) -> Vec<Op> {
-        let news = |node: &Node| {
+    pub fn silence_changes(&self, state: &State, now_ms: u64) -> Vec<Op> {
+        let change = |node: &Node| {
             let session = self.sessions.get(&node.name).filter(|session| !session.lost)?;
-            let is_late = now_ms.saturating_sub(session.heard_ms) >= self.timing.lease_ms / 4 * 3;
+            let is_late = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.
             let silent = is_late || (node.silent && session.since_ms.is_none());
-            (silent != node.silent).then(|| Op::NoteSilence {
+            (silent != node.silent).then(|| Op::RecordSilence {
                 node: node.name.clone(),
                 session: session.number,
                 silent,
             })
         };
         let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-        ready.filter_map(news).collect()
+        ready.filter_map(change).collect()
     }
 
     /// Time since this leader last heard from a node. `None` if it never did, or if the session is lost.
     pub fn age_ms(&self, node: &NodeName, now_ms: u64) -> Option<u64> {
         let heard = |session: &&Session| !session.lost && session.since_ms.is_some();
         let session = self.sessions.get(node).filter(heard)?;
-        Some(now_ms.saturating_sub(session.heard_ms))
+        Some(now_ms.saturating_sub(session.last_heartbeat_ms))
     }
 }
 
 /// Returns the command that replaces the witness set, if a better one exists.
 fn choose(state: &State) -> Option<Op> {
-    council::better(state).map(|members| Op::ChooseCouncil { members })
+    witnesses::propose(state).map(|members| Op::ChooseWitnesses { members })
 }
 
 #[cfg(test)]
@@ -257,41 +283,42 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn lost(tracker: &mut Tracker, state: &State, now_ms: u64) -> Vec<String> {
+    fn lost(tracker: &mut LivenessTracker, state: &State, now_ms: u64) -> Vec<String> {
         let verdicts = tracker.verdicts(state, now_ms).into_iter();
-        let name = |op| if let Op::LoseNode { node, .. } = op { Some(node.to_string()) } else { None };
+        let name = |op| if let Op::MarkNodeLost { node, .. } = op { Some(node.to_string()) } else { None };
         verdicts.filter_map(name).collect()
     }
 
     /// A tracker together with the state of a test cluster.
-    struct Bench {
+    struct Fixture {
         state: State,
-        tracker: Tracker,
+        tracker: LivenessTracker,
     }
 
-    impl Bench {
-        fn new(nodes: u8, elected_ms: u64) -> Bench {
-            let (state, tracker) = (testing::cluster(nodes), Tracker::new(Timing::default(), elected_ms));
-            Bench { state, tracker }
+    impl Fixture {
+        fn new(nodes: u8, elected_ms: u64) -> Fixture {
+            let (state, tracker) =
+                (testing::cluster(nodes), LivenessTracker::new(HeartbeatTiming::default(), elected_ms));
+            Fixture { state, tracker }
         }
 
-        fn registers(&mut self, node: &str, now_ms: u64) {
+        fn register(&mut self, node: &str, now_ms: u64) {
             let node = node.parse().unwrap();
             let session = self.state.session(&node).unwrap();
             self.tracker.registered(&node, session, now_ms);
         }
 
-        fn beats(&mut self, node: &str, now_ms: u64) -> Beat {
+        fn heartbeat(&mut self, node: &str, now_ms: u64) -> HeartbeatAction {
             let node = node.parse().unwrap();
             let session = self.state.session(&node).unwrap();
             self.tracker.heartbeat(&node, session, self.state.applied(), now_ms)
         }
 
         /// Sends a heartbeat every second from `from_ms` to `to_ms`.
-        fn beats_on(&mut self, node: &str, from_ms: u64, to_ms: u64) {
+        fn heartbeat_between(&mut self, node: &str, from_ms: u64, to_ms: u64) {
             (from_ms..=to_ms)
                 .step_by(1000)
-                .for_each(|at| assert_eq!(self.beats(node, at), Beat::Acknowledge));
+                .for_each(|at| assert_eq!(self.heartbeat(node, at), HeartbeatAction::Acknowledge));
         }
 
         fn lost(&mut self, now_ms: u64) -> Vec<String> {
@@ -300,34 +327,34 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gives_every_node_the_whole_time() {
-        let mut bench = Bench::new(2, 50_000);
-        bench.registers("node-2", 50_100);
-        bench.beats_on("node-2", 51_000, 60_000);
+    fn loss_timeout_restarts_at_election() {
+        let mut bench = Fixture::new(2, 50_000);
+        bench.register("node-2", 50_100);
+        bench.heartbeat_between("node-2", 51_000, 60_000);
         assert!(bench.lost(59_999).is_empty());
         assert_eq!(bench.lost(60_000), ["node-1"]);
     }
 
     #[test]
-    fn a_leader_that_hears_less_than_half_declares_nobody_lost() {
-        let mut bench = Bench::new(3, 0);
-        bench.registers("node-1", 0);
-        bench.beats_on("node-1", 0, 60_000);
+    fn no_loss_without_contact_to_half_the_nodes() {
+        let mut bench = Fixture::new(3, 0);
+        bench.register("node-1", 0);
+        bench.heartbeat_between("node-1", 0, 60_000);
         assert!(bench.lost(60_000).is_empty(), "in contact with one of three nodes");
-        bench.registers("node-2", 60_000);
-        bench.beats_on("node-1", 61_000, 68_000);
-        bench.beats_on("node-2", 61_000, 68_000);
+        bench.register("node-2", 60_000);
+        bench.heartbeat_between("node-1", 61_000, 68_000);
+        bench.heartbeat_between("node-2", 61_000, 68_000);
         assert!(bench.lost(68_000).is_empty(), "in contact with two nodes, but not for long enough");
-        bench.beats("node-1", 69_000);
-        bench.beats("node-2", 69_000);
+        bench.heartbeat("node-1", 69_000);
+        bench.heartbeat("node-2", 69_000);
         assert_eq!(bench.lost(69_000), ["node-3"]);
     }
 
     #[test]
-    fn a_deleted_node_needs_no_majority_and_is_none() {
-        let mut bench = Bench::new(4, 0);
-        bench.registers("node-1", 0);
-        bench.beats_on("node-1", 0, 60_000);
+    fn deleted_nodes_are_excluded_from_quorum() {
+        let mut bench = Fixture::new(4, 0);
+        bench.register("node-1", 0);
+        bench.heartbeat_between("node-1", 0, 60_000);
         assert!(bench.lost(60_000).is_empty(), "in contact with one of four nodes");
         for deleted in ["node-2", "node-3"] {
             let op = Op::DeleteNode { node: deleted.parse().unwrap(), force: true };
@@ -337,43 +364,47 @@ mod tests {
     }
 
     #[test]
-    fn nodes_outside_the_council_do_not_count() {
-        let mut bench = Bench::new(2, 0);
+    fn only_witnesses_count() {
+        let mut bench = Fixture::new(2, 0);
         for number in [3, 4] {
-            let (name, about) =
-                (format!("node-{number}").parse().unwrap(), Box::new(testing::about(number, 1024)));
-            testing::run(&mut bench.state, Op::RegisterNode { name, about }).unwrap();
+            let (name, info) =
+                (format!("node-{number}").parse().unwrap(), Box::new(testing::node_info(number, 1024)));
+            testing::run(&mut bench.state, Op::RegisterNode { name, info }).unwrap();
         }
         for node in ["node-3", "node-4"] {
-            bench.registers(node, 0);
-            bench.beats_on(node, 1_000, 30_000);
+            bench.register(node, 0);
+            bench.heartbeat_between(node, 1_000, 30_000);
         }
         assert!(bench.lost(30_000).is_empty(), "node-1 and node-2 may know only each other");
-        bench.registers("node-2", 30_000);
-        bench.beats_on("node-2", 31_000, 60_000);
-        assert_eq!(bench.lost(60_000), ["node-1"], "losing a non-witness requires more than half of the witnesses");
+        bench.register("node-2", 30_000);
+        bench.heartbeat_between("node-2", 31_000, 60_000);
+        assert_eq!(
+            bench.lost(60_000),
+            ["node-1"],
+            "losing a non-witness requires more than half of the witnesses"
+        );
     }
 
     #[test]
-    fn a_lost_session_never_counts_again() {
-        let mut bench = Bench::new(2, 0);
+    fn lost_session_stays_lost() {
+        let mut bench = Fixture::new(2, 0);
         let node: NodeName = "node-1".parse().unwrap();
         let session = bench.state.session(&node).unwrap();
-        bench.registers("node-1", 0);
-        bench.registers("node-2", 0);
-        bench.beats_on("node-2", 1_000, 20_000);
+        bench.register("node-1", 0);
+        bench.register("node-2", 0);
+        bench.heartbeat_between("node-2", 1_000, 20_000);
         assert_eq!(bench.lost(20_000), ["node-1"]);
-        assert_eq!(bench.beats("node-1", 20_001), Beat::Close);
+        assert_eq!(bench.heartbeat("node-1", 20_001), HeartbeatAction::Close);
         assert_eq!(bench.lost(20_002), ["node-1"], "the command is repeated until it is applied");
         bench.tracker.registered(&node, session + 9, 20_003);
-        assert_eq!(bench.tracker.heartbeat(&node, session, 0, 20_004), Beat::Close);
-        assert_eq!(bench.tracker.heartbeat(&node, session + 9, 0, 20_004), Beat::Acknowledge);
+        assert_eq!(bench.tracker.heartbeat(&node, session, 0, 20_004), HeartbeatAction::Close);
+        assert_eq!(bench.tracker.heartbeat(&node, session + 9, 0, 20_004), HeartbeatAction::Acknowledge);
         assert!(bench.lost(20_005).is_empty(), "only the previous session was lost");
     }
 
     #[test]
-    fn the_default_timing_is_safe() {
-        assert!(Timing::default().is_safe());
-        assert!(!Timing { lease_ms: 10_000, ..Timing::default() }.is_safe());
+    fn default_timing_is_safe() {
+        assert!(HeartbeatTiming::default().is_safe());
+        assert!(!HeartbeatTiming { lease_ms: 10_000, ..HeartbeatTiming::default() }.is_safe());
     }
 }

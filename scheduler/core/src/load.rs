@@ -10,12 +10,12 @@ mod metrics;
 pub use metrics::Metrics;
 
 use dray_model::ids::{MigrationId, NodeName, TaskId};
-use dray_model::resources::Amounts;
-use dray_model::usage::{SAMPLES, SATURATED, Series, UNMET_DEMAND, millis};
+use dray_model::resources::ResourceAmounts;
+use dray_model::usage::{DemandSeries, SAMPLES, SATURATION_THRESHOLD, UNMET_DEMAND_FACTOR, millis};
 use std::collections::BTreeMap;
 
 /// Fraction of a node's capacity above which load has a cost.
-pub const KNEE: f32 = 0.8;
+pub const COST_KNEE: f32 = 0.8;
 /// Maximum fraction of the target node's memory that may be in use after a migration.
 const MEMORY_LIMIT: f32 = 0.95;
 /// Weight of a memory shortage relative to a CPU shortage. Memory weighs more because it leads to OOM kills.
@@ -23,7 +23,7 @@ const MEMORY_WEIGHT: f32 = 4.0;
 
 /// Weight of each sample. The n-th most recent five-minute period weighs 1/n; within the first period, the
 /// last minute weighs most.
-const WEIGHTS: Series = {
+const SAMPLE_WEIGHTS: DemandSeries = {
     let mut weights = [0.0; SAMPLES];
     (weights[0], weights[1], weights[2]) = (0.7, 0.15, 0.15);
     let (mut at, mut sum) = (3, 1.0);
@@ -43,14 +43,14 @@ const WEIGHTS: Series = {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Demand {
     /// CPU demand in cores, newest sample first.
-    pub cpu: Series,
+    pub cpu: DemandSeries,
     /// Unreclaimable memory, including the growth expected in the next 30 seconds.
     pub memory_bytes: f32,
 }
 
 impl Demand {
     /// Returns a constant demand, the estimate for a task without metrics.
-    pub(crate) fn steady(amounts: Amounts) -> Demand {
+    pub(crate) fn steady(amounts: ResourceAmounts) -> Demand {
         Demand {
             cpu: [amounts.cpu_millis as f32 / 1000.0; SAMPLES],
             memory_bytes: amounts.memory_bytes as f32,
@@ -59,7 +59,7 @@ impl Demand {
 
     /// Returns the weighted mean CPU demand, in cores.
     pub(crate) fn mean_cores(&self) -> f32 {
-        self.cpu.iter().zip(&WEIGHTS).map(|(cores, weight)| cores * weight).sum()
+        self.cpu.iter().zip(&SAMPLE_WEIGHTS).map(|(cores, weight)| cores * weight).sum()
     }
 
     fn add(&mut self, other: &Demand, sign: f32) {
@@ -98,7 +98,7 @@ impl NodeLoad {
 
     /// Returns the contention cost of the load, in cores of unmet demand.
     pub fn cost(&self) -> f32 {
-        self.cost_above(KNEE)
+        self.cost_above(COST_KNEE)
     }
 
     /// Returns the cost that a task from `source` would add to this node. If the task would saturate this
@@ -107,29 +107,32 @@ impl NodeLoad {
     pub(crate) fn added_cost(&self, task: &Demand, source: &NodeLoad) -> f32 {
         let mut joined = self.with(task);
         for (at, own) in self.demand.cpu.into_iter().enumerate() {
-            let used_there = source.demand.cpu[at] / source.cores / UNMET_DEMAND;
-            let used_here = (own + task.cpu[at] / UNMET_DEMAND) / self.cores;
-            if used_there >= SATURATED && own < SATURATED * self.cores && used_here > used_there - 0.01 {
-                joined.demand.cpu[at] += (UNMET_DEMAND - 1.0) * own;
+            let used_there = source.demand.cpu[at] / source.cores / UNMET_DEMAND_FACTOR;
+            let used_here = (own + task.cpu[at] / UNMET_DEMAND_FACTOR) / self.cores;
+            if used_there >= SATURATION_THRESHOLD
+                && own < SATURATION_THRESHOLD * self.cores
+                && used_here > used_there - 0.01
+            {
+                joined.demand.cpu[at] += (UNMET_DEMAND_FACTOR - 1.0) * own;
             }
         }
         joined.cost() - self.cost()
     }
 
-    /// Returns the cost relative to a custom knee. A knee below [`KNEE`] leaves a safety margin.
+    /// Returns the cost relative to a custom knee. A knee below [`COST_KNEE`] leaves a safety margin.
     pub(crate) fn cost_above(&self, knee: f32) -> f32 {
         let cpu = self
             .demand
             .cpu
             .iter()
-            .zip(&WEIGHTS)
+            .zip(&SAMPLE_WEIGHTS)
             .map(|(cores, weight)| weight * excess(cores / self.cores, knee));
         self.cores * (cpu.sum::<f32>() + MEMORY_WEIGHT * excess(self.memory_share(), knee))
     }
 
     /// Returns the cost that the CPU demand of the last 30 seconds would have if it were sustained.
-    pub(crate) fn present_cpu_cost(&self) -> f32 {
-        self.cores * excess(self.cpu_share(), KNEE)
+    pub(crate) fn current_cpu_cost(&self) -> f32 {
+        self.cores * excess(self.cpu_share(), COST_KNEE)
     }
 
     /// Returns the CPU demand of the last 30 seconds as a fraction of the node's capacity.
@@ -144,7 +147,7 @@ impl NodeLoad {
 
     /// Whether the node is at risk of OOM kills.
     pub(crate) fn is_short_of_memory(&self) -> bool {
-        self.memory_share() > KNEE + 0.05
+        self.memory_share() > COST_KNEE + 0.05
     }
 
     /// Returns how much memory migrations may still add to the node.
@@ -153,14 +156,14 @@ impl NodeLoad {
     }
 
     /// Returns the average utilization of CPU or memory, whichever is higher, in thousandths.
-    pub(crate) fn permille(&self) -> u64 {
+    pub(crate) fn utilization_permille(&self) -> u64 {
         millis((self.demand.mean_cores() / self.cores).max(self.memory_share()))
     }
 }
 
 /// Returns the cost of one utilization sample, as a fraction of the node's capacity.
 fn excess(share: f32, knee: f32) -> f32 {
-    (share - knee).max(0.0).powi(2) / (2.0 * (1.0 - KNEE))
+    (share - knee).max(0.0).powi(2) / (2.0 * (1.0 - COST_KNEE))
 }
 
 /// The measured load of one task.
@@ -173,7 +176,7 @@ pub struct TaskLoad {
 
 /// The load of the whole cluster at one point in time, assuming that all in-progress migrations succeed.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Loads {
+pub struct ClusterLoad {
     /// Load of each node that has reported recently.
     pub nodes: BTreeMap<NodeName, NodeLoad>,
     /// Load of each measured, running task on those nodes, sorted by task ID.
@@ -182,7 +185,7 @@ pub struct Loads {
     pub last_migration: Option<MigrationId>,
 }
 
-impl Loads {
+impl ClusterLoad {
     /// Returns a task's load, or `None` if the task has no metrics.
     pub fn task(&self, id: &TaskId) -> Option<&TaskLoad> {
         self.tasks.binary_search_by_key(&id, |(id, _)| id).ok().map(|at| &self.tasks[at].1)
@@ -194,12 +197,13 @@ mod tests {
     use super::*;
 
     fn cost(cpu_millis: u64, memory_bytes: u64) -> u64 {
-        let demand = Demand::steady(Amounts { cpu_millis, memory_bytes, ..Amounts::default() });
+        let demand =
+            Demand::steady(ResourceAmounts { cpu_millis, memory_bytes, ..ResourceAmounts::default() });
         millis(NodeLoad { cores: 10.0, memory_bytes: 100.0, demand, is_saturated: false }.cost())
     }
 
     #[test]
-    fn load_costs_nothing_up_to_the_knee_and_then_its_square() {
+    fn cost_is_quadratic_above_knee() {
         assert_eq!([0, 8_000, 9_000, 10_000].map(|cpu| cost(cpu, 0)), [0, 0, 250, 1000]);
         assert_eq!([80, 90].map(|memory| cost(0, memory)), [0, 1000]);
     }

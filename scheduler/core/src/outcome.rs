@@ -16,38 +16,38 @@ pub struct Outcome {
     /// from the state was removed.
     pub changes: Vec<Change>,
     /// The nodes whose assignments may have changed.
-    pub concerned: Concerned,
+    pub affected: AffectedNodes,
 }
 
 /// The nodes whose assignments a log entry may have changed. For all other nodes, only the generation and the
 /// lists of image holders can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Concerned {
+pub struct AffectedNodes {
     /// Whether all nodes are affected.
-    pub everyone: bool,
+    pub all: bool,
     /// Individually affected nodes.
     pub nodes: BTreeSet<NodeName>,
-    /// Whether checkpoint assignments may have changed; see [`crate::assignment::Duties`] for the affected
+    /// Whether checkpoint assignments may have changed; see [`crate::assignment::CheckpointAssignments`] for the affected
     /// nodes.
-    pub duties: bool,
+    pub checkpoints: bool,
 }
 
-impl Concerned {
+impl AffectedNodes {
     /// Marks all nodes as affected.
-    pub fn everyone() -> Concerned {
-        Concerned { everyone: true, nodes: BTreeSet::new(), duties: true }
+    pub fn all() -> AffectedNodes {
+        AffectedNodes { all: true, nodes: BTreeSet::new(), checkpoints: true }
     }
 
     /// Adds the nodes affected by another log entry.
-    pub fn merge(&mut self, other: Concerned) {
-        self.everyone |= other.everyone;
-        self.duties |= other.duties;
+    pub fn merge(&mut self, other: AffectedNodes) {
+        self.all |= other.all;
+        self.checkpoints |= other.checkpoints;
         self.nodes.extend(other.nodes);
     }
 
     /// Whether no node is affected.
-    pub fn is_nobody(&self) -> bool {
-        *self == Concerned::default()
+    pub fn is_empty(&self) -> bool {
+        *self == AffectedNodes::default()
     }
 }
 
@@ -82,18 +82,14 @@ pub enum Reply {
         ids: Vec<MigrationId>,
     },
     /// A batch of operations was applied.
-    Steps {
+    Batch {
         /// Number of operations that weren't refused.
         done: u32,
     },
     /// A checkpoint was started or imported.
-    Checkpoint {
-        name: CheckpointName,
-    },
+    Checkpoint { name: CheckpointName },
     /// A task is being restored from a checkpoint.
-    Task {
-        task: TaskId,
-    },
+    Task { task: TaskId },
 }
 
 /// The effect of applying a workload or secret.
@@ -106,7 +102,7 @@ pub enum WorkloadChange {
 
 /// A task that can't be migrated, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Blocked {
+pub struct BlockedTask {
     pub task: TaskId,
     /// Human-readable reason.
     pub reason: String,

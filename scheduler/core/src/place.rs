@@ -6,70 +6,72 @@
 pub(crate) mod checkpointing;
 mod constraints;
 mod draining;
-mod moving;
+mod migration;
+mod params;
 mod ranking;
-mod room;
 mod shortage;
+mod snapshot;
 mod tally;
-mod terms;
 pub mod waiting;
 
-pub(crate) use constraints::{Constraints, Fit, mebibytes};
+pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub use draining::{DrainPlan, plan_drain};
-pub(crate) use draining::{has_nothing_to_carry, to_drain};
-pub(crate) use moving::{Aim, check_moves, constraints_to_move};
-pub use moving::{Move, Wish, check_move, check_move_within, choose};
+pub(crate) use draining::{has_no_state_to_migrate, to_drain};
+pub use migration::{
+    FeasibleMigration, MigrationRequest, check_migration, check_migration_in, choose_targets,
+};
+pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
+pub(crate) use params::{best_engine, checkpoint_params};
 pub(crate) use ranking::Ranking;
-pub use room::Room;
-pub(crate) use room::When;
-pub(crate) use shortage::{rule_warnings, shortage};
-pub use tally::Tally;
-pub(crate) use terms::{best_engine, checkpoint_terms};
+pub(crate) use shortage::{capacity_warning, rule_warnings};
+pub use snapshot::ClusterSnapshot;
+pub(crate) use snapshot::Horizon;
+pub use tally::FilterSummary;
 
-use crate::checkpoints::{Start, needed};
-use crate::refusal::Obstacle;
+use crate::checkpoints::{StartSource, required_capabilities};
+use crate::refusal::PlacementBlocker;
 use crate::replication::VolumeGroup;
-use crate::state::{State, disk, needs};
+use crate::state::{State, disk, effective_requests};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::node::Capabilities;
-use dray_model::placement::{Affinity, Counted, TopologySpread};
-use dray_model::resources::{Amounts, CpuMillis, MemoryBytes};
+use dray_model::placement::{Affinity, CountedResources, TopologySpread};
+use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
 use std::collections::BTreeSet;
 
 /// The requirements that a node must meet to run one task.
 #[derive(Debug, Clone)]
-pub struct Needs {
+pub struct TaskRequirements {
     /// Resources that the task reserves on the node.
-    pub amounts: Amounts,
+    pub amounts: ResourceAmounts,
     /// Labels that the node must have.
     pub selector: Labels,
     /// Set if the task arrives by live migration or is restored from a checkpoint.
-    pub carried: Option<Carried>,
+    pub restore: Option<RestoreRequirements>,
     /// The node that the task is migrating from.
-    pub away_from: Option<NodeName>,
+    pub source_node: Option<NodeName>,
     /// Nodes that haven't finished cleaning up after an earlier migration of the task.
     pub leftovers: Vec<(NodeName, MigrationId)>,
     /// The only node where the task can start, if it is pinned.
-    pub home: Option<Home>,
+    pub pinned: Option<PinnedNode>,
     /// Host directories that the node must offer.
     pub host_paths: Vec<String>,
     /// Whether the task has an ingress or egress network policy, which requires a firewall on the node.
-    pub packet_filter: bool,
+    pub firewall: bool,
     /// Node affinity, and affinity and anti-affinity to other workloads.
     pub affinity: Affinity,
     pub topology_spread: Vec<TopologySpread>,
     /// Taints that the task tolerates.
     pub tolerations: BTreeSet<String>,
     /// Counted resources that the task reserves on the node.
-    pub counted: Counted,
+    pub counted: CountedResources,
 }
 
 /// The only node where a task can start, because it holds the task's volumes or the task belongs to a daemon
 /// workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Home {
+pub struct PinnedNode {
     pub node: NodeName,
     /// The first of the task's volumes on the node. `None` for a daemon task.
     pub volume: Option<VolumeId>,
@@ -77,30 +79,30 @@ pub struct Home {
 
 /// What a node needs to restore a task from a live migration or a checkpoint.
 #[derive(Debug, Clone)]
-pub struct Carried {
+pub struct RestoreRequirements {
     /// Capabilities of the migration's source node, or of the node where the checkpoint was taken.
     pub source: Capabilities,
     /// Whether the migration must use pre-copy.
     pub precopy: bool,
 }
 
-impl Needs {
+impl TaskRequirements {
     /// Returns the requirements for starting any task of a template.
-    pub fn of_template(template: &Template) -> Needs {
-        Needs {
-            amounts: needs(template).plus(disk(wanted_bytes(template, |_| 0))),
+    pub fn of_template(template: &Template) -> TaskRequirements {
+        TaskRequirements {
+            amounts: effective_requests(template).plus(disk(extra_volume_bytes(template, |_| 0))),
             selector: template.node_selector.clone(),
-            carried: None,
-            away_from: None,
+            restore: None,
+            source_node: None,
             leftovers: Vec::new(),
-            home: None,
+            pinned: None,
             host_paths: template
                 .containers
                 .iter()
                 .flat_map(|container| &container.host_paths)
                 .map(|host| host.path.clone())
                 .collect(),
-            packet_filter: false,
+            firewall: false,
             affinity: template.affinity.clone(),
             topology_spread: template.topology_spread.clone(),
             tolerations: template.tolerations.clone(),
@@ -109,46 +111,67 @@ impl Needs {
     }
 
     /// Returns the requirements for starting any task of a workload.
-    pub(crate) fn of_spec(spec: &WorkloadSpec) -> Needs {
-        let packet_filter = spec.network().needs_filter();
-        Needs { packet_filter, ..Needs::of_template(&spec.template) }
+    pub(crate) fn of_spec(spec: &WorkloadSpec) -> TaskRequirements {
+        let firewall = spec.network().needs_firewall();
+        TaskRequirements { firewall, ..TaskRequirements::of_template(&spec.template) }
     }
 
     /// Returns the requirements for starting a specific task, from its image or from a checkpoint. A
     /// checkpoint includes the task's volumes.
-    pub(crate) fn to_start(state: &State, task: &TaskId, spec: &WorkloadSpec, start: &Start<'_>) -> Needs {
-        let (carried, home) = match start {
-            Start::Afresh | Start::Instead { .. } => {
-                (None, seat(state, task).or_else(|| home(state, task, spec)))
+    pub(crate) fn to_start(
+        state: &State,
+        task: &TaskId,
+        spec: &WorkloadSpec,
+        start: &StartSource<'_>,
+    ) -> TaskRequirements {
+        let (restore, pinned) = match start {
+            StartSource::Image | StartSource::ImageFallback { .. } => {
+                (None, daemon_node(state, task).or_else(|| volume_node(state, task, spec)))
             }
-            Start::From(checkpoint) => {
-                (Some(Carried { source: needed(state, checkpoint), precopy: false }), seat(state, task))
-            }
+            StartSource::Checkpoint(checkpoint) => (
+                Some(RestoreRequirements {
+                    source: required_capabilities(state, checkpoint),
+                    precopy: false,
+                }),
+                daemon_node(state, task),
+            ),
         };
         let there = |name: &str| {
             // A checkpoint brings its own volumes, so existing ones don't count.
-            let mut there = state.volumes().of_slot(task).filter(|_| home.is_some() && carried.is_none());
+            let mut there = state.volumes().of_slot(task).filter(|_| pinned.is_some() && restore.is_none());
             there.find(|volume| volume.id.name == name).map_or(0, |volume| volume.reserved_bytes)
         };
-        let amounts = needs(&spec.template).plus(disk(wanted_bytes(&spec.template, there)));
-        Needs { leftovers: leftovers(state, task), carried, amounts, home, ..Needs::of_spec(spec) }
+        let amounts =
+            effective_requests(&spec.template).plus(disk(extra_volume_bytes(&spec.template, there)));
+        TaskRequirements {
+            leftovers: leftovers(state, task),
+            restore,
+            amounts,
+            pinned,
+            ..TaskRequirements::of_spec(spec)
+        }
     }
 
     /// Returns the requirements for live-migrating a task.
-    pub fn to_move(state: &State, task: &Task, template: &Template, carried: Carried) -> Needs {
+    pub fn to_migrate(
+        state: &State,
+        task: &Task,
+        template: &Template,
+        carried: RestoreRequirements,
+    ) -> TaskRequirements {
         let workload = state.workload(&task.id.workload);
-        Needs {
-            carried: Some(carried),
-            away_from: task.node.clone(),
+        TaskRequirements {
+            restore: Some(carried),
+            source_node: task.node.clone(),
             leftovers: leftovers(state, &task.id),
-            packet_filter: workload.is_some_and(|workload| Needs::of_spec(&workload.spec).packet_filter),
-            ..Needs::of_template(template)
+            firewall: workload.is_some_and(|workload| TaskRequirements::of_spec(&workload.spec).firewall),
+            ..TaskRequirements::of_template(template)
         }
     }
 }
 
 /// Returns the disk space that a template's volumes need beyond what each already has reserved.
-fn wanted_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
+fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
     let volumes = template.volumes();
     volumes
         .map(|volume| volume.reserved_bytes().saturating_sub(there(&volume.name)))
@@ -158,19 +181,19 @@ fn wanted_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
 /// Returns the node that a task is pinned to by its volumes. If that node is lost, `onNodeLoss` may let the
 /// task start elsewhere without them. A task with replicated volumes never starts empty: it waits for a
 /// failover or for the node.
-fn home(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<Home> {
+fn volume_node(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<PinnedNode> {
     let volume = state.volumes().of_slot(task).next().filter(|_| spec.template.has_volumes())?;
     let is_lost = state.node(&volume.node).is_none_or(|node| node.liveness == Liveness::Lost);
     let is_chosen = spec.on_node_loss.is_some_and(NodeLossPolicy::is_leased);
     let has_replica = VolumeGroup::of(state, volume).complete_replica().is_some();
     let goes_on = is_lost && is_chosen && !has_replica && spec.template.replication().is_none();
-    (!goes_on).then(|| Home { node: volume.node.clone(), volume: Some(volume.id.clone()) })
+    (!goes_on).then(|| PinnedNode { node: volume.node.clone(), volume: Some(volume.id.clone()) })
 }
 
 /// Returns the node that a daemon task is pinned to.
-fn seat(state: &State, task: &TaskId) -> Option<Home> {
-    let node = state.workload(&task.workload)?.seats.get(&task.slot)?;
-    Some(Home { node: node.clone(), volume: None })
+fn daemon_node(state: &State, task: &TaskId) -> Option<PinnedNode> {
+    let node = state.workload(&task.workload)?.daemon_slots.get(&task.slot)?;
+    Some(PinnedNode { node: node.clone(), volume: None })
 }
 
 fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
@@ -182,94 +205,98 @@ fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
 }
 
 /// The part of [`Constraints::check`] that depends on other tasks only through the node's `free` resources.
-fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstacle> {
-    match &needs.home {
+fn feasible_with(
+    needs: &TaskRequirements,
+    node: &Node,
+    free: ResourceAmounts,
+) -> Result<(), PlacementBlocker> {
+    match &needs.pinned {
         // Taints and affinity don't keep a task from its volumes: it starts on their node and then migrates.
-        Some(home) => check_home(home, node).and_then(|()| check_facilities(needs, node))?,
-        None => check_open(node).and_then(|()| check_suits(needs, node))?,
+        Some(home) => check_pinned_node(home, node).and_then(|()| check_node_features(needs, node))?,
+        None => check_schedulable(node).and_then(|()| check_node_matches(needs, node))?,
     }
-    if let Some(carried) = &needs.carried {
-        terms::check_target(carried, &node.about.capabilities)?;
+    if let Some(carried) = &needs.restore {
+        params::check_target(carried, &node.info.capabilities)?;
     }
     if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
-        return Err(Obstacle::Leftover { migration: *migration });
+        return Err(PlacementBlocker::Leftover { migration: *migration });
     }
-    check_room(needs.amounts, free)
+    check_capacity(needs.amounts, free)
 }
 
 /// Checks that a node has the labels and features that a task needs, and no taint that the task doesn't
 /// tolerate.
-pub(crate) fn check_suits(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
-    check_facilities(needs, node)?;
+pub(crate) fn check_node_matches(needs: &TaskRequirements, node: &Node) -> Result<(), PlacementBlocker> {
+    check_node_features(needs, node)?;
     check_affinity(&needs.affinity, node)?;
     check_taints(&needs.tolerations, node)
 }
 
-pub(crate) fn check_affinity(affinity: &Affinity, node: &Node) -> Result<(), Obstacle> {
-    let unmet = affinity.required().find(|rule| !rule.selects(&node.about.labels));
-    unmet.map_or(Ok(()), |rule| Err(Obstacle::Selector { selector: rule.to_string() }))
+pub(crate) fn check_affinity(affinity: &Affinity, node: &Node) -> Result<(), PlacementBlocker> {
+    let unmet = affinity.required().find(|rule| !rule.selects(&node.info.labels));
+    unmet.map_or(Ok(()), |rule| Err(PlacementBlocker::Selector { selector: rule.to_string() }))
 }
 
-pub(crate) fn check_taints(tolerations: &BTreeSet<String>, node: &Node) -> Result<(), Obstacle> {
+pub(crate) fn check_taints(tolerations: &BTreeSet<String>, node: &Node) -> Result<(), PlacementBlocker> {
     node.taints
         .difference(tolerations)
         .next()
-        .map_or(Ok(()), |taint| Err(Obstacle::Taint { taint: taint.clone() }))
+        .map_or(Ok(()), |taint| Err(PlacementBlocker::Taint { taint: taint.clone() }))
 }
 
-fn check_facilities(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
+fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), PlacementBlocker> {
     check_selector(&needs.selector, node)?;
-    if needs.packet_filter && !node.about.capabilities.packet_filter {
-        return Err(Obstacle::NoPacketFilter);
+    if needs.firewall && !node.info.capabilities.firewall {
+        return Err(PlacementBlocker::NoFirewall);
     }
-    check_host_paths(needs, &node.about.capabilities)
+    check_host_paths(needs, &node.info.capabilities)
 }
 
 /// Checks that `node` is the task's pinned node and is ready. A pinned task starts there even if the node is
 /// cordoned. If the node is draining, the task migrates as soon as it runs, unless it is a daemon task.
-fn check_home(home: &Home, node: &Node) -> Result<(), Obstacle> {
+fn check_pinned_node(home: &PinnedNode, node: &Node) -> Result<(), PlacementBlocker> {
     match (home.node == node.name, node.liveness, home.volume.clone()) {
         (true, Liveness::Ready, _) => Ok(()),
         (true, Liveness::Lost, Some(volume)) => {
-            Err(Obstacle::VolumeLost { volume: volume.into(), node: node.name.clone() })
+            Err(PlacementBlocker::VolumeLost { volume: volume.into(), node: node.name.clone() })
         }
-        (true, Liveness::Lost, None) => Err(Obstacle::Lost),
+        (true, Liveness::Lost, None) => Err(PlacementBlocker::Lost),
         (false, _, Some(volume)) => {
-            Err(Obstacle::Elsewhere { volume: volume.into(), node: home.node.clone() })
+            Err(PlacementBlocker::VolumeOnOtherNode { volume: volume.into(), node: home.node.clone() })
         }
-        (false, _, None) => Err(Obstacle::Foreign { node: home.node.clone() }),
+        (false, _, None) => Err(PlacementBlocker::BoundToOtherNode { node: home.node.clone() }),
     }
 }
 
 /// Checks that a node offers the task's host paths. For a migration or restore, the paths must be marked as
 /// shared on both nodes.
-fn check_host_paths(needs: &Needs, node: &Capabilities) -> Result<(), Obstacle> {
+fn check_host_paths(needs: &TaskRequirements, node: &Capabilities) -> Result<(), PlacementBlocker> {
     for path in &needs.host_paths {
         let is_shared = |offers: &Capabilities| offers.host_paths.get(path).copied();
-        let shared = is_shared(node).ok_or_else(|| Obstacle::HostPath { path: path.clone() })?;
-        let left = needs.carried.as_ref().and_then(|carried| is_shared(&carried.source));
-        if needs.carried.is_some() && !(shared && left == Some(true)) {
-            return Err(Obstacle::NotShared { path: path.clone() });
+        let shared = is_shared(node).ok_or_else(|| PlacementBlocker::HostPath { path: path.clone() })?;
+        let left = needs.restore.as_ref().and_then(|carried| is_shared(&carried.source));
+        if needs.restore.is_some() && !(shared && left == Some(true)) {
+            return Err(PlacementBlocker::NotShared { path: path.clone() });
         }
     }
     Ok(())
 }
 
-fn check_open(node: &Node) -> Result<(), Obstacle> {
+fn check_schedulable(node: &Node) -> Result<(), PlacementBlocker> {
     match node.liveness {
-        Liveness::Lost => Err(Obstacle::Lost),
-        Liveness::Ready if node.draining => Err(Obstacle::Draining),
-        Liveness::Ready if node.silent => Err(Obstacle::Silent),
-        Liveness::Ready if node.cordoned => Err(Obstacle::Cordoned),
-        Liveness::Ready if node.disk_pressure => Err(Obstacle::DiskPressure),
+        Liveness::Lost => Err(PlacementBlocker::Lost),
+        Liveness::Ready if node.draining => Err(PlacementBlocker::Draining),
+        Liveness::Ready if node.silent => Err(PlacementBlocker::Silent),
+        Liveness::Ready if node.cordoned => Err(PlacementBlocker::Cordoned),
+        Liveness::Ready if node.disk_pressure => Err(PlacementBlocker::DiskPressure),
         Liveness::Ready => Ok(()),
     }
 }
 
-pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), Obstacle> {
-    let missing = selector.iter().find(|(key, value)| node.about.labels.get(*key) != Some(*value));
+pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), PlacementBlocker> {
+    let missing = selector.iter().find(|(key, value)| node.info.labels.get(*key) != Some(*value));
     match missing {
-        Some((key, value)) => Err(Obstacle::Label { label: format!("{key}={value}") }),
+        Some((key, value)) => Err(PlacementBlocker::Label { label: format!("{key}={value}") }),
         None => Ok(()),
     }
 }
@@ -278,23 +305,23 @@ pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), Obsta
 ///
 /// # Errors
 /// The first insufficient resource, with the requested and free amounts.
-pub(crate) fn check_room(needs: Amounts, free: Amounts) -> Result<(), Obstacle> {
+pub(crate) fn check_capacity(needs: ResourceAmounts, free: ResourceAmounts) -> Result<(), PlacementBlocker> {
     if needs.memory_bytes > free.memory_bytes {
         let (needs, free) = (MemoryBytes(needs.memory_bytes), MemoryBytes(free.memory_bytes));
-        return Err(Obstacle::Memory { needs, free });
+        return Err(PlacementBlocker::Memory { needs, free });
     }
     if needs.cpu_millis > free.cpu_millis {
         let (needs, free) = (CpuMillis(needs.cpu_millis), CpuMillis(free.cpu_millis));
-        return Err(Obstacle::Cpu { needs, free });
+        return Err(PlacementBlocker::Cpu { needs, free });
     }
     if needs.disk_bytes > free.disk_bytes {
         // Round down to whole MiB for display.
         let free = MemoryBytes(free.disk_bytes >> 20 << 20);
         let needs = MemoryBytes(needs.disk_bytes);
-        return Err(Obstacle::Disk { needs, free });
+        return Err(PlacementBlocker::Disk { needs, free });
     }
     if needs.pids > free.pids {
-        return Err(Obstacle::Pids { needs: needs.pids, free: free.pids });
+        return Err(PlacementBlocker::Pids { needs: needs.pids, free: free.pids });
     }
     Ok(())
 }
@@ -303,6 +330,6 @@ impl VolumeGroup<'_> {
     /// Whether a node meets the placement constraints of the group's task, such as labels, taints and host
     /// paths.
     pub(crate) fn suits(&self, node: &Node) -> bool {
-        self.spec().is_none_or(|spec| check_suits(&Needs::of_spec(spec), node).is_ok())
+        self.spec().is_none_or(|spec| check_node_matches(&TaskRequirements::of_spec(spec), node).is_ok())
     }
 }

@@ -4,22 +4,22 @@
 //! plan is empty. `apply` rejects a step that has become stale, which is harmless.
 
 mod checkpoints;
-mod copies;
 mod deadlines;
 mod drain;
 mod jobs;
 mod placement;
 mod queue;
 mod replicas;
+mod replication;
 mod rollout;
 
-pub(crate) use placement::{by_priority, due};
+pub(crate) use placement::{by_priority, tasks_to_place};
 
 use crate::command::Op;
-use crate::load::Loads;
-use crate::moves::Site;
-use crate::place::Room;
-use crate::spares::Spares;
+use crate::disruption_budget::DisruptionBudgets;
+use crate::load::ClusterLoad;
+use crate::migration_group::LimitScope;
+use crate::place::ClusterSnapshot;
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,55 +27,57 @@ use std::sync::Arc;
 
 /// Limits and leader-local inputs for the planner.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Config {
+pub struct PlannerConfig {
     /// Maximum number of steps in one plan.
     pub steps_max: usize,
     /// Maximum number of concurrent migrations for one node's drain.
-    pub moves_per_drain: usize,
+    pub migrations_per_drain: usize,
     /// Maximum number of concurrent migrations across all drains.
-    pub moves_max: usize,
+    pub drain_migrations_max: usize,
     /// Maximum number of concurrent migrations per node, as source or target. Further migrations are queued.
-    pub moves_per_node: u32,
-    /// Per-node overrides of `moves_per_node`.
-    pub moves_of_node: BTreeMap<NodeName, u32>,
+    pub migrations_per_node: u32,
+    /// Per-node overrides of `migrations_per_node`.
+    pub node_migration_limits: BTreeMap<NodeName, u32>,
     /// Maximum number of concurrent migrations between the same two nodes, in either direction. If `None`,
     /// only the per-node limits apply.
-    pub moves_per_link: Option<u32>,
+    pub migrations_per_link: Option<u32>,
     /// How long a drain waits before retrying a task whose migration failed.
     pub retry_ms: u64,
     /// Nodes whose heartbeats the leader is currently missing. A new task waits if its best node is one of
     /// them.
     pub silent: BTreeSet<NodeName>,
     /// Cluster load as of the last balancing round.
-    pub loads: Arc<Loads>,
+    pub loads: Arc<ClusterLoad>,
     /// How long a node may be lost before its volumes fail over to their replicas and the replicas it holds
     /// are recreated elsewhere.
-    pub give_up_ms: u64,
+    pub failover_delay_ms: u64,
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for PlannerConfig {
+    fn default() -> PlannerConfig {
+        PlannerConfig {
             steps_max: 1000,
-            moves_per_drain: 1,
-            moves_max: 4,
-            moves_per_node: 2,
-            moves_of_node: BTreeMap::new(),
-            moves_per_link: None,
+            migrations_per_drain: 1,
+            drain_migrations_max: 4,
+            migrations_per_node: 2,
+            node_migration_limits: BTreeMap::new(),
+            migrations_per_link: None,
             retry_ms: 10_000,
             silent: BTreeSet::new(),
             loads: Arc::default(),
-            give_up_ms: 300_000,
+            failover_delay_ms: 300_000,
         }
     }
 }
 
-impl Config {
+impl PlannerConfig {
     /// Returns the limit on concurrent migrations for a node or link.
-    fn limit(&self, site: Site<'_>) -> u32 {
+    fn limit(&self, site: LimitScope<'_>) -> u32 {
         match site {
-            Site::Node(node) => self.moves_of_node.get(node).copied().unwrap_or(self.moves_per_node),
-            Site::Link(..) => self.moves_per_link.unwrap_or(u32::MAX),
+            LimitScope::Node(node) => {
+                self.node_migration_limits.get(node).copied().unwrap_or(self.migrations_per_node)
+            }
+            LimitScope::Link(..) => self.migrations_per_link.unwrap_or(u32::MAX),
         }
     }
 }
@@ -84,7 +86,7 @@ impl Config {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Steps in the order in which they must be proposed.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlanStep>,
     /// Tasks that already have a step in this plan.
     tasks: BTreeSet<TaskId>,
     /// Workloads whose rolling update this plan marks as failed. A rollback changes the template that later
@@ -95,7 +97,7 @@ pub struct Plan {
 
 /// One planned command and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub struct PlanStep {
     pub op: Op,
     /// Human-readable reason for the command, used in logs.
     pub reason: String,
@@ -115,7 +117,7 @@ impl Plan {
 
     fn push(&mut self, op: Op, reason: impl Into<String>) {
         if !self.is_full() {
-            self.steps.push(Step { op, reason: reason.into() });
+            self.steps.push(PlanStep { op, reason: reason.into() });
         }
     }
 
@@ -130,26 +132,26 @@ impl Plan {
 
 /// Plans the next reconciliation steps. A plan has at most one step per task, so that its steps don't
 /// conflict.
-pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
+pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
-    deadlines::plan_ends(state, now_ms, &mut plan);
-    checkpoints::plan_ends(state, now_ms, &mut plan);
+    deadlines::plan_timeouts(state, now_ms, &mut plan);
+    checkpoints::plan_timeouts(state, now_ms, &mut plan);
     // Runs before workloads are removed, because removal drops some checkpoint records.
-    checkpoints::plan_surplus(state, &mut plan);
+    checkpoints::plan_pruning(state, &mut plan);
     checkpoints::plan_releases(state, &mut plan);
     drain::plan_removals(state, &mut plan);
-    queue::plan_turns(state, config, &mut plan);
+    queue::plan_admissions(state, config, &mut plan);
     // Runs before placement, because a task is placed where its volumes are.
-    copies::plan_failovers(state, now_ms, config, &mut plan);
+    replication::plan_failovers(state, now_ms, config, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
-    let mut spares = Spares::new(state);
-    rollout::plan_updates(state, &mut spares, now_ms, &mut plan);
-    let mut room = Room::with_loads(state, &config.loads).with_silent(&config.silent);
-    placement::plan_placements(&mut room, &mut plan);
-    drain::plan_moves(&mut room, &mut spares, now_ms, config, &mut plan);
+    let mut budgets = DisruptionBudgets::new(state);
+    rollout::plan_updates(state, &mut budgets, now_ms, &mut plan);
+    let mut snapshot = ClusterSnapshot::with_loads(state, &config.loads).with_silent(&config.silent);
+    placement::plan_placements(&mut snapshot, &mut plan);
+    drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
     // Runs after placement and drains, so that tasks get disk space before volume replicas.
-    copies::plan_copies(&mut room, now_ms, config, &mut plan);
+    replication::plan_replication(&mut snapshot, now_ms, config, &mut plan);
     // Runs after drains, so that checkpoints and migrations don't starve each other.
     checkpoints::plan_due(state, now_ms, &mut plan);
     plan

@@ -14,9 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("workload {name} not found")]
-    UnknownWorkload {
-        name: WorkloadName,
-    },
+    UnknownWorkload { name: WorkloadName },
     /// The log has lost entries, and no operator has resumed the cluster yet.
     #[error(
         "the cluster is on hold because nodes have seen a newer log than the schedulers have: changes are refused, but \
@@ -26,26 +24,16 @@ pub enum Refusal {
     #[error("the cluster is not on hold")]
     ClusterNotOnHold,
     #[error("task {task} not found")]
-    UnknownTask {
-        task: TaskId,
-    },
+    UnknownTask { task: TaskId },
     #[error("node {node} not found")]
-    UnknownNode {
-        node: NodeName,
-    },
+    UnknownNode { node: NodeName },
     /// The migration never existed, or its record has been pruned.
     #[error("migration {id} not found")]
-    UnknownMigration {
-        id: MigrationId,
-    },
+    UnknownMigration { id: MigrationId },
     #[error("{} {} not found", .id.kind, .id.name)]
-    UnknownSecret {
-        id: SecretId,
-    },
+    UnknownSecret { id: SecretId },
     #[error("{id} already exists; use `clusterctl {} set` to change its values", .id.kind)]
-    SecretExists {
-        id: SecretId,
-    },
+    SecretExists { id: SecretId },
     /// A secret can't be deleted while workloads or checkpoints use it.
     #[error("{id} is in use by {users}; update or delete them first")]
     SecretInUse {
@@ -55,138 +43,86 @@ pub enum Refusal {
     },
     /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Invalid {
-        violations: Vec<Violation>,
-    },
+    Invalid { violations: Vec<Violation> },
     /// The workload was modified after the caller read it.
-    #[error("workload {name} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry")]
-    EtagMismatch {
-        name: WorkloadName,
-        given: String,
-        current: String,
-    },
+    #[error(
+        "workload {name} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry"
+    )]
+    EtagMismatch { name: WorkloadName, given: String, current: String },
     /// Every earlier revision either failed or has the same template as the current one.
     #[error(
         "workload {name} has no earlier revision to roll back to: each one failed or equals the current one; see \
          `clusterctl rollout history {name}`"
     )]
-    NothingToUndo {
-        name: WorkloadName,
-    },
+    NothingToUndo { name: WorkloadName },
     /// The scheduler has already rolled back the failed update.
     #[error(
         "the last update of workload {name} failed and was already rolled back to revision {to}; use \
          `clusterctl rollout undo {name} --to REVISION` to roll back further"
     )]
-    IsBack {
-        name: WorkloadName,
-        to: u64,
-    },
+    AlreadyRolledBack { name: WorkloadName, to: u64 },
     /// The rollback target is the current revision, or is not in the revision history.
-    #[error("can't roll back workload {name} to revision {to}: no such earlier revision; see `clusterctl rollout history {name}`")]
-    NoSuchRevision {
-        name: WorkloadName,
-        to: u64,
-    },
+    #[error(
+        "can't roll back workload {name} to revision {to}: no such earlier revision; see `clusterctl rollout history {name}`"
+    )]
+    NoSuchRevision { name: WorkloadName, to: u64 },
     #[error("workload {name} has no rolling update in progress")]
-    NoUpdate {
-        name: WorkloadName,
-    },
+    NoUpdate { name: WorkloadName },
     #[error("workload {name} is being deleted; wait for the deletion to finish")]
-    BeingDeleted {
-        name: WorkloadName,
-    },
+    BeingDeleted { name: WorkloadName },
     /// The task's resource requests exceed the capacity of every node.
     #[error("the task doesn't fit on any node, not even on {largest} when empty: {lack}")]
     TooLarge {
         /// The node that comes closest to fitting the task.
         largest: NodeName,
-        lack: Obstacle,
+        lack: PlacementBlocker,
     },
     /// The cluster's IP address range is exhausted.
     #[error("no free IP address in {cidr}; scale down or delete a workload")]
-    NoAddress {
-        cidr: String,
-    },
+    NoAddress { cidr: String },
     #[error("request id {id:?} was already used for a different request; use a new id")]
-    RequestIdReused {
-        id: String,
-    },
+    RequestIdReused { id: String },
     #[error("task {task} is not scheduled on a node: {why}")]
-    NotPlaced {
-        task: TaskId,
-        why: String,
-    },
+    NotPlaced { task: TaskId, why: String },
     #[error("task {task} is {phase:?}; only a running task can be migrated")]
-    NotRunning {
-        task: TaskId,
-        phase: TaskPhase,
-    },
+    NotRunning { task: TaskId, phase: TaskPhase },
     /// A paused task can't be migrated or checkpointed.
     #[error("task {task} is paused; run `clusterctl unpause {task}` first")]
-    Paused {
-        task: TaskId,
-    },
+    Paused { task: TaskId },
     #[error("task {task} is {phase:?}; only a running task can be paused")]
-    NothingToPause {
-        task: TaskId,
-        phase: TaskPhase,
-    },
+    NothingToPause { task: TaskId, phase: TaskPhase },
     #[error("task {task} is being stopped")]
-    Stopping {
-        task: TaskId,
-    },
+    Stopping { task: TaskId },
     #[error("task {task} can't be migrated: its workload is a daemon or sets `migration: {{mode: never}}`")]
-    NeverMoves {
-        task: TaskId,
-    },
+    NotMigratable { task: TaskId },
     /// A drain has used up its attempts to migrate the task.
     #[error(
         "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task}`, or run \
          `clusterctl uncordon {node}` and drain again"
     )]
-    GivenUp {
-        task: TaskId,
-        node: NodeName,
-        tries: usize,
-        failure: String,
-    },
+    DrainRetriesExhausted { task: TaskId, node: NodeName, tries: usize, failure: String },
     /// An automatic migration would violate the workload's disruption budget.
     #[error(
         "automatic migration of task {task} would violate `disruptionBudget.maxUnavailable: {max_unavailable}`{}; use \
          `clusterctl migrate` to migrate it anyway",
         if *missing == 0 { String::new() } else { format!(" (not ready now: {missing})") }
     )]
-    MustServe {
+    DisruptionBudgetExceeded {
         task: TaskId,
         max_unavailable: u32,
         /// Number of the workload's tasks that are currently unavailable.
         missing: u32,
     },
     #[error("task {task} is already on {node}")]
-    AlreadyThere {
-        task: TaskId,
-        node: NodeName,
-    },
+    AlreadyOnNode { task: TaskId, node: NodeName },
     #[error("task {task} is already being migrated by {migration}")]
-    AlreadyMoving {
-        task: TaskId,
-        migration: MigrationId,
-    },
+    AlreadyMigrating { task: TaskId, migration: MigrationId },
     /// The task's current node can't act as a migration source.
-    #[error("can't migrate task {task} from {node}: {obstacle}")]
-    SourceUnfit {
-        task: TaskId,
-        node: NodeName,
-        obstacle: Obstacle,
-    },
+    #[error("can't migrate task {task} from {node}: {problem}")]
+    SourceUnfit { task: TaskId, node: NodeName, problem: PlacementBlocker },
     /// The chosen node can't run the task.
-    #[error("can't place task {task} on {node}: {obstacle}")]
-    TargetUnfit {
-        task: TaskId,
-        node: NodeName,
-        obstacle: Obstacle,
-    },
+    #[error("can't place task {task} on {node}: {problem}")]
+    TargetUnfit { task: TaskId, node: NodeName, problem: PlacementBlocker },
     /// No node qualifies as the target of a migration.
     #[error("no target node is available for task {task}: {tally}")]
     NoTarget {
@@ -196,41 +132,24 @@ pub enum Refusal {
     },
     /// The migration is already committed or aborted.
     #[error("migration {id} can no longer be canceled: it is already {}", word(*phase))]
-    Decided {
-        id: MigrationId,
-        phase: MigrationPhase,
-    },
+    MigrationDecided { id: MigrationId, phase: MigrationPhase },
     #[error("checkpoint {name} not found")]
-    UnknownCheckpoint {
-        name: CheckpointName,
-    },
+    UnknownCheckpoint { name: CheckpointName },
     #[error("checkpoint {name} already exists; choose another name or delete it")]
-    CheckpointExists {
-        name: CheckpointName,
-    },
+    CheckpointExists { name: CheckpointName },
     #[error("workload {name} already exists; choose another name")]
-    WorkloadExists {
-        name: WorkloadName,
-    },
+    WorkloadExists { name: WorkloadName },
     #[error("task {task} is {phase:?}; only a running task can be checkpointed")]
-    NothingToCheckpoint {
-        task: TaskId,
-        phase: TaskPhase,
-    },
+    NothingToCheckpoint { task: TaskId, phase: TaskPhase },
     #[error("checkpoint {checkpoint} of task {task} is in progress; wait until it is ready, or delete it")]
-    BeingCheckpointed {
-        task: TaskId,
-        checkpoint: CheckpointName,
-    },
+    BeingCheckpointed { task: TaskId, checkpoint: CheckpointName },
     /// The task's node is lost or has no working CRIU.
-    #[error("can't checkpoint task {task} on {node}: {obstacle}")]
-    CannotCheckpoint {
-        task: TaskId,
-        node: NodeName,
-        obstacle: Obstacle,
-    },
+    #[error("can't checkpoint task {task} on {node}: {problem}")]
+    CannotCheckpoint { task: TaskId, node: NodeName, problem: PlacementBlocker },
     /// The base of an incremental checkpoint must belong to the same task.
-    #[error("checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task {task}")]
+    #[error(
+        "checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task {task}"
+    )]
     ForeignBase {
         base: CheckpointName,
         /// The task that the base checkpoint belongs to.
@@ -239,33 +158,24 @@ pub enum Refusal {
     },
     /// The chain of incremental checkpoints is at its limit; a longer one couldn't be restored.
     #[error("checkpoint {base} is at the maximum chain length; take a full checkpoint (omit --base)")]
-    LongChain {
-        base: CheckpointName,
-    },
+    ChainTooLong { base: CheckpointName },
     /// The checkpoint is still in progress or has failed.
     #[error("checkpoint {name} is not ready: {why}")]
-    CheckpointNotReady {
-        name: CheckpointName,
-        why: String,
-    },
+    CheckpointNotReady { name: CheckpointName, why: String },
     /// No ready node holds the file of the checkpoint, or of one of its bases.
     #[error("checkpoint {name} or one of its bases is not available on any ready node: {nodes}")]
-    NobodyHas {
+    CheckpointUnavailable {
         name: CheckpointName,
         /// Text that names the nodes that held the missing file.
         nodes: String,
     },
     /// The checkpoint's original task no longer exists, or its template has changed.
-    #[error("can't restore checkpoint {name} into task {task}: {why}; or use `--as NAME` to restore it as a new workload")]
-    NoPlace {
-        name: CheckpointName,
-        task: TaskId,
-        why: String,
-    },
+    #[error(
+        "can't restore checkpoint {name} into task {task}: {why}; or use `--as NAME` to restore it as a new workload"
+    )]
+    CannotRestoreInPlace { name: CheckpointName, task: TaskId, why: String },
     #[error("image {reference} not found")]
-    UnknownImage {
-        reference: String,
-    },
+    UnknownImage { reference: String },
     /// A workload, revision or checkpoint still needs the image.
     #[error("image {reference} is in use by {user}")]
     ImageInUse {
@@ -275,25 +185,14 @@ pub enum Refusal {
     },
     /// A checkpoint can't be deleted while a task is being restored from it.
     #[error("task {task} is being restored from checkpoint {name}; wait until the task is running")]
-    CheckpointInUse {
-        name: CheckpointName,
-        task: TaskId,
-    },
+    CheckpointInUse { name: CheckpointName, task: TaskId },
     #[error("volume {id} not found; run `clusterctl get volumes` to list volumes")]
-    UnknownVolume {
-        id: VolumeId,
-    },
+    UnknownVolume { id: VolumeId },
     #[error("volume {id} is on lost node {node}; retry when the node is ready again")]
-    VolumeAway {
-        id: VolumeId,
-        node: NodeName,
-    },
+    VolumeNodeLost { id: VolumeId, node: NodeName },
     /// A failover that a user requested isn't possible.
     #[error("can't fail over task {task}: {why}")]
-    NoFailover {
-        task: TaskId,
-        why: String,
-    },
+    NoFailover { task: TaskId, why: String },
     /// A volume can't be attached or moved as requested.
     #[error("volume {id} {why}")]
     VolumeUnavailable {
@@ -305,20 +204,17 @@ pub enum Refusal {
     #[error(
         "volume {id} is in use by task {task}; scale its workload down (with `--wait`) or delete the workload first"
     )]
-    VolumeInUse {
-        id: VolumeId,
-        task: TaskId,
-    },
+    VolumeInUse { id: VolumeId, task: TaskId },
     /// The attach target must be a slot's volume name, not the name of a detached volume.
-    #[error("can't attach a volume as {id}; the target must be the name of a task's volume, such as db-0/data")]
-    NoSlot {
-        id: VolumeId,
-    },
+    #[error(
+        "can't attach a volume as {id}; the target must be the name of a task's volume, such as db-0/data"
+    )]
+    InvalidAttachTarget { id: VolumeId },
     /// All volumes of a task must be on the same node.
     #[error(
         "volume {id} is on {node}, but volume {other} of the same task is on {there}; run `clusterctl volume move {id} --to {there}` first"
     )]
-    VolumesApart {
+    VolumesOnDifferentNodes {
         id: VolumeId,
         node: NodeName,
         other: Box<VolumeId>,
@@ -329,15 +225,13 @@ pub enum Refusal {
     #[error(
         "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` if the machine is off"
     )]
-    NodeReady {
-        node: NodeName,
-    },
+    NodeReady { node: NodeName },
     /// Deleting the node would restart its tasks elsewhere, with empty volumes.
     #[error(
         "tasks are waiting for node {node} to come back: {}; use `--force` to abandon their data and reschedule them",
         tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
-    NodeAwaited {
+    NodeHasTasks {
         node: NodeName,
         /// The node's tasks that can't be rescheduled while the node might come back.
         tasks: Vec<TaskId>,
@@ -347,19 +241,13 @@ pub enum Refusal {
         "node {node} still has volumes: {}; migrate their tasks, delete the volumes, or use `--force` to abandon them",
         volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
-    NodeHasVolumes {
-        node: NodeName,
-        volumes: Vec<VolumeId>,
-    },
+    NodeHasVolumes { node: NodeName, volumes: Vec<VolumeId> },
     /// The command belongs to an agent session that was declared lost or replaced by a newer one.
     #[error("session {session} of node {node} has expired; the agent must register again")]
-    SessionOver {
-        node: NodeName,
-        session: u64,
-    },
+    SessionExpired { node: NodeName, session: u64 },
     /// The state changed between planning the command and applying it.
     #[error("stale command, its precondition no longer holds: {what}")]
-    Overtaken {
+    Stale {
         /// The precondition that held when the command was planned.
         what: String,
     },
@@ -367,7 +255,7 @@ pub enum Refusal {
 
 /// The category of a [`Refusal`], which determines the gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RefusalKind {
     /// The request is invalid regardless of the state: `INVALID_ARGUMENT`.
     Invalid,
     /// The object doesn't exist: `NOT_FOUND`.
@@ -381,7 +269,7 @@ pub enum Kind {
 }
 
 impl Refusal {
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> RefusalKind {
         match self {
             Refusal::UnknownWorkload { .. }
             | Refusal::UnknownTask { .. }
@@ -390,17 +278,17 @@ impl Refusal {
             | Refusal::UnknownCheckpoint { .. }
             | Refusal::UnknownSecret { .. }
             | Refusal::UnknownVolume { .. }
-            | Refusal::UnknownImage { .. } => Kind::NotFound,
-            Refusal::Invalid { .. } | Refusal::RequestIdReused { .. } | Refusal::NoSlot { .. } => {
-                Kind::Invalid
-            }
-            Refusal::EtagMismatch { .. } | Refusal::Overtaken { .. } => Kind::Conflict,
-            Refusal::NoAddress { .. } => Kind::Exhausted,
+            | Refusal::UnknownImage { .. } => RefusalKind::NotFound,
+            Refusal::Invalid { .. }
+            | Refusal::RequestIdReused { .. }
+            | Refusal::InvalidAttachTarget { .. } => RefusalKind::Invalid,
+            Refusal::EtagMismatch { .. } | Refusal::Stale { .. } => RefusalKind::Conflict,
+            Refusal::NoAddress { .. } => RefusalKind::Exhausted,
             Refusal::BeingDeleted { .. }
             | Refusal::ClusterOnHold
             | Refusal::ClusterNotOnHold
             | Refusal::NothingToUndo { .. }
-            | Refusal::IsBack { .. }
+            | Refusal::AlreadyRolledBack { .. }
             | Refusal::NoSuchRevision { .. }
             | Refusal::NoUpdate { .. }
             | Refusal::TooLarge { .. }
@@ -409,38 +297,38 @@ impl Refusal {
             | Refusal::Stopping { .. }
             | Refusal::Paused { .. }
             | Refusal::NothingToPause { .. }
-            | Refusal::NeverMoves { .. }
-            | Refusal::MustServe { .. }
-            | Refusal::GivenUp { .. }
-            | Refusal::AlreadyThere { .. }
-            | Refusal::AlreadyMoving { .. }
+            | Refusal::NotMigratable { .. }
+            | Refusal::DisruptionBudgetExceeded { .. }
+            | Refusal::DrainRetriesExhausted { .. }
+            | Refusal::AlreadyOnNode { .. }
+            | Refusal::AlreadyMigrating { .. }
             | Refusal::SourceUnfit { .. }
             | Refusal::TargetUnfit { .. }
             | Refusal::NoTarget { .. }
-            | Refusal::Decided { .. }
+            | Refusal::MigrationDecided { .. }
             | Refusal::CheckpointExists { .. }
             | Refusal::WorkloadExists { .. }
             | Refusal::NothingToCheckpoint { .. }
             | Refusal::BeingCheckpointed { .. }
             | Refusal::CannotCheckpoint { .. }
             | Refusal::ForeignBase { .. }
-            | Refusal::LongChain { .. }
+            | Refusal::ChainTooLong { .. }
             | Refusal::CheckpointNotReady { .. }
-            | Refusal::NobodyHas { .. }
-            | Refusal::NoPlace { .. }
+            | Refusal::CheckpointUnavailable { .. }
+            | Refusal::CannotRestoreInPlace { .. }
             | Refusal::CheckpointInUse { .. }
             | Refusal::ImageInUse { .. }
             | Refusal::SecretExists { .. }
             | Refusal::SecretInUse { .. }
             | Refusal::VolumeInUse { .. }
-            | Refusal::VolumeAway { .. }
+            | Refusal::VolumeNodeLost { .. }
             | Refusal::NoFailover { .. }
             | Refusal::VolumeUnavailable { .. }
-            | Refusal::VolumesApart { .. }
+            | Refusal::VolumesOnDifferentNodes { .. }
             | Refusal::NodeHasVolumes { .. }
             | Refusal::NodeReady { .. }
-            | Refusal::NodeAwaited { .. }
-            | Refusal::SessionOver { .. } => Kind::Precondition,
+            | Refusal::NodeHasTasks { .. }
+            | Refusal::SessionExpired { .. } => RefusalKind::Precondition,
         }
     }
 }
@@ -452,7 +340,7 @@ fn word(phase: MigrationPhase) -> String {
 
 /// The reason a node is filtered out as the place, migration target or migration source of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Obstacle {
+pub enum PlacementBlocker {
     /// The leader has declared the node lost.
     #[error("node is lost")]
     Lost,
@@ -461,23 +349,15 @@ pub enum Obstacle {
     Silent,
     /// The node doesn't meet a required node affinity.
     #[error("node labels don't match `{selector}`")]
-    Selector {
-        selector: String,
-    },
+    Selector { selector: String },
     #[error("node has untolerated taint {taint}")]
-    Taint {
-        taint: String,
-    },
+    Taint { taint: String },
     /// The node lacks a workload that the task must be co-located with.
     #[error("node runs no task of {workload} (`affinity.with`)")]
-    Affinity {
-        workload: WorkloadName,
-    },
+    Affinity { workload: WorkloadName },
     /// The node runs a workload that the task must not be co-located with.
     #[error("node runs a task of {workload} (`affinity.awayFrom`)")]
-    AntiAffinity {
-        workload: WorkloadName,
-    },
+    AntiAffinity { workload: WorkloadName },
     /// A strict topology spread constraint requires the task to go to another domain.
     #[error("node's {key} already has more of the workload's tasks than another {key} (`topologySpread`)")]
     Skew {
@@ -486,11 +366,7 @@ pub enum Obstacle {
     },
     /// The node has too little of a counted (extended) resource.
     #[error("insufficient {resource} (needs {needs}, {free} free)")]
-    Counted {
-        resource: String,
-        needs: u64,
-        free: u64,
-    },
+    Counted { resource: String, needs: u64, free: u64 },
     /// The node's actual memory usage, regardless of reservations, leaves too little for the task.
     #[error("insufficient unused memory (the task uses {needs}, {free} left)")]
     MemoryInUse {
@@ -514,49 +390,32 @@ pub enum Obstacle {
     },
     /// The node still has leftovers from an earlier migration of the task.
     #[error("node has not finished cleaning up migration {migration}")]
-    Leftover {
-        migration: MigrationId,
-    },
+    Leftover { migration: MigrationId },
     /// The node holds the task's volumes, but is lost.
     #[error("node holds volume {volume} but is lost")]
-    VolumeLost {
-        volume: Box<VolumeId>,
-        node: NodeName,
-    },
+    VolumeLost { volume: Box<VolumeId>, node: NodeName },
     /// The task is a daemon task whose slot is assigned to another node.
     #[error("the daemon task is bound to {node}")]
-    Foreign {
-        node: NodeName,
-    },
+    BoundToOtherNode { node: NodeName },
     /// The node doesn't allow containers to mount a host path that the task needs.
     #[error("node doesn't allow host path {path} (see `host_paths` in the agent's configuration)")]
-    HostPath {
-        path: String,
-    },
+    HostPath { path: String },
     /// The node can't enforce network policies.
     #[error("node has no firewall, which `allowFrom` and `egress` require")]
-    NoPacketFilter,
+    NoFirewall,
     /// The task mounts a host path whose contents may differ between source and target.
     #[error(
         "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"
     )]
-    NotShared {
-        path: String,
-    },
+    NotShared { path: String },
     /// The task's volumes are on another node.
     #[error("volume {volume} is on {node}")]
-    Elsewhere {
-        volume: Box<VolumeId>,
-        node: NodeName,
-    },
+    VolumeOnOtherNode { volume: Box<VolumeId>, node: NodeName },
     #[error("node has no working CRIU")]
     NoCriu,
     /// The node's CRIU may not understand images written by the source's newer CRIU.
     #[error("node's CRIU {has} is older than the source's {needs}")]
-    OlderCriu {
-        has: String,
-        needs: String,
-    },
+    OlderCriu { has: String, needs: String },
     /// The node lacks CPU features of the source, which the application may have detected at startup.
     #[error("node lacks CPU features of the source: {lacks}")]
     CpuFeatures {
@@ -565,17 +424,11 @@ pub enum Obstacle {
     },
     /// Pre-copy was requested, but source and target share no dirty page tracking mechanism.
     #[error("node and source have no dirty page tracking method in common, which `mode: precopy` requires")]
-    NoEngine,
+    NoDirtyTracking,
     #[error("insufficient cpu (needs {needs}, {free} free)")]
-    Cpu {
-        needs: CpuMillis,
-        free: CpuMillis,
-    },
+    Cpu { needs: CpuMillis, free: CpuMillis },
     #[error("insufficient memory (needs {needs}, {free} free)")]
-    Memory {
-        needs: MemoryBytes,
-        free: MemoryBytes,
-    },
+    Memory { needs: MemoryBytes, free: MemoryBytes },
     #[error("insufficient disk for volumes (needs {needs}, {free} left; try a smaller `size`)")]
     Disk {
         needs: MemoryBytes,
@@ -583,43 +436,40 @@ pub enum Obstacle {
         free: MemoryBytes,
     },
     #[error("insufficient pids (needs {needs}, {free} free)")]
-    Pids {
-        needs: u64,
-        free: u64,
-    },
+    Pids { needs: u64, free: u64 },
 }
 
-impl Obstacle {
+impl PlacementBlocker {
     /// The free amount of the insufficient resource, or zero if the blocker isn't about a resource.
     pub fn free(&self) -> u64 {
         match self {
-            Obstacle::Cpu { free, .. } => free.0,
-            Obstacle::Memory { free, .. }
-            | Obstacle::Disk { free, .. }
-            | Obstacle::MemoryInUse { free, .. } => free.0,
-            Obstacle::Pids { free, .. } | Obstacle::Counted { free, .. } => *free,
-            Obstacle::Lost
-            | Obstacle::Silent
-            | Obstacle::Selector { .. }
-            | Obstacle::Taint { .. }
-            | Obstacle::Affinity { .. }
-            | Obstacle::AntiAffinity { .. }
-            | Obstacle::Skew { .. }
-            | Obstacle::Cordoned
-            | Obstacle::Draining
-            | Obstacle::DiskPressure
-            | Obstacle::Label { .. }
-            | Obstacle::NoCriu
-            | Obstacle::OlderCriu { .. }
-            | Obstacle::CpuFeatures { .. }
-            | Obstacle::NoEngine
-            | Obstacle::VolumeLost { .. }
-            | Obstacle::Elsewhere { .. }
-            | Obstacle::Foreign { .. }
-            | Obstacle::HostPath { .. }
-            | Obstacle::NoPacketFilter
-            | Obstacle::NotShared { .. }
-            | Obstacle::Leftover { .. } => 0,
+            PlacementBlocker::Cpu { free, .. } => free.0,
+            PlacementBlocker::Memory { free, .. }
+            | PlacementBlocker::Disk { free, .. }
+            | PlacementBlocker::MemoryInUse { free, .. } => free.0,
+            PlacementBlocker::Pids { free, .. } | PlacementBlocker::Counted { free, .. } => *free,
+            PlacementBlocker::Lost
+            | PlacementBlocker::Silent
+            | PlacementBlocker::Selector { .. }
+            | PlacementBlocker::Taint { .. }
+            | PlacementBlocker::Affinity { .. }
+            | PlacementBlocker::AntiAffinity { .. }
+            | PlacementBlocker::Skew { .. }
+            | PlacementBlocker::Cordoned
+            | PlacementBlocker::Draining
+            | PlacementBlocker::DiskPressure
+            | PlacementBlocker::Label { .. }
+            | PlacementBlocker::NoCriu
+            | PlacementBlocker::OlderCriu { .. }
+            | PlacementBlocker::CpuFeatures { .. }
+            | PlacementBlocker::NoDirtyTracking
+            | PlacementBlocker::VolumeLost { .. }
+            | PlacementBlocker::VolumeOnOtherNode { .. }
+            | PlacementBlocker::BoundToOtherNode { .. }
+            | PlacementBlocker::HostPath { .. }
+            | PlacementBlocker::NoFirewall
+            | PlacementBlocker::NotShared { .. }
+            | PlacementBlocker::Leftover { .. } => 0,
         }
     }
 }

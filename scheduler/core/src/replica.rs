@@ -6,7 +6,7 @@
 //! early messages may be sent before persisting. The replica's state already includes the effects, so it must
 //! not be read until the host has persisted them.
 //!
-//! Membership is fixed and stored in the log: [`Replica::found`] persists an initial snapshot with the
+//! Membership is fixed and stored in the log: [`Replica::bootstrap`] persists an initial snapshot with the
 //! cluster id and all voters. Until then a replica neither campaigns nor responds, so one that has lost its
 //! data never votes again.
 
@@ -18,20 +18,21 @@ mod log;
 mod setup;
 mod timeouts;
 
-pub use draft::{Draft, Finished};
+pub use draft::{EncodedSnapshot, SnapshotDraft};
 pub use effects::{
-    Answer, Applied, Done, Effects, Envelope, LogEntry, Persist, ReadAnswer, Recovered, Ticket, Unanswered,
+    AppliedEntry, AppliedProposal, Effects, Envelope, LeadershipLost, LogEntry, Persist, ProposalResponse,
+    ReadResponse, Recovered, Ticket,
 };
 
-pub use errors::{Fatal, NotTaken, StartError, StepError, TooOld};
-pub use setup::{Config, Founding};
+pub use errors::{FatalError, StartError, StepError, SubmitError, UnsupportedClusterVersion};
+pub use setup::{BootstrapMembers, ReplicaConfig};
 
-use crate::apply::{apply, apply_nothing};
+use crate::apply::{apply, apply_noop};
 use crate::codec;
 use crate::command::{Command, Op};
-use crate::level::Level;
-use crate::outcome::Concerned;
+use crate::outcome::AffectedNodes;
 use crate::state::State;
+use crate::version::ClusterVersion;
 use continuity::{Header, OwnLog, Verdict};
 use dray_model::{ClusterId, LogMismatch, LogPosition};
 use log::MemoryLog;
@@ -46,7 +47,7 @@ use timeouts::{enforce_timeout, mix};
 pub struct Replica {
     raw: RawNode<MemoryLog>,
     state: State,
-    config: Config,
+    config: ReplicaConfig,
     tickets: u64,
     /// The term and ticket of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
@@ -70,19 +71,23 @@ pub struct Replica {
     /// Log positions received from other voters that this log doesn't contain, by voter id.
     disputed: BTreeMap<u64, LogPosition>,
     /// A fatal error detected in a message. The next [`Replica::ready`] returns it.
-    fatal: Option<Fatal>,
+    fatal: Option<FatalError>,
     logger: slog::Logger,
 }
 
 impl Replica {
     /// Creates a replica from its persisted data, which is empty on the first start.
-    pub fn new(config: Config, stored: Recovered, logger: &slog::Logger) -> Result<Replica, StartError> {
+    pub fn new(
+        config: ReplicaConfig,
+        stored: Recovered,
+        logger: &slog::Logger,
+    ) -> Result<Replica, StartError> {
         let snapshot = match &stored.snapshot {
             Some(bytes) => decode("snapshot", bytes)?,
             None => first_snapshot(&config, None)?,
         };
         let state = codec::decode_state(&snapshot.data)?;
-        check_level(&config, state.level())?;
+        check_version(&config, state.cluster_version())?;
         check_config(&config, &state, snapshot.get_metadata().get_conf_state())?;
         let entries: Result<Vec<Entry>, _> = stored.entries.iter().map(|e| decode("entry", e)).collect();
         let hard_state = stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
@@ -119,14 +124,14 @@ impl Replica {
     /// # Errors
     /// The replica already belongs to another cluster, or `founding` doesn't list this process and its
     /// voters. Nothing is changed.
-    pub fn found(&mut self, founding: &Founding) -> Result<(), StartError> {
-        let cluster = founding.cluster();
+    pub fn bootstrap(&mut self, members: &BootstrapMembers) -> Result<(), StartError> {
+        let cluster = members.cluster();
         if let Some(own) = self.cluster() {
-            return if own == cluster { Ok(()) } else { Err(StartError::AlreadyFounded(own)) };
+            return if own == cluster { Ok(()) } else { Err(StartError::AlreadyBootstrapped(own)) };
         }
-        let is_named = founding.0.get(&self.config.id) == Some(&self.config.nonce);
-        if !is_named || !founding.0.keys().eq(&self.config.voters) {
-            return Err(StartError::NotAFounder);
+        let is_named = members.0.get(&self.config.id) == Some(&self.config.nonce);
+        if !is_named || !members.0.keys().eq(&self.config.voters) {
+            return Err(StartError::NotABootstrapMember);
         }
         let snapshot = first_snapshot(&self.config, Some(cluster))?.encode_to_vec();
         let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
@@ -135,7 +140,7 @@ impl Replica {
         Ok(())
     }
 
-    pub fn config(&self) -> &Config {
+    pub fn config(&self) -> &ReplicaConfig {
         &self.config
     }
 
@@ -170,7 +175,7 @@ impl Replica {
 
     /// Whether this voter is the leader and has applied all entries committed in earlier terms. Only then may
     /// it plan and serve requests.
-    pub fn leads(&self) -> bool {
+    pub fn is_active_leader(&self) -> bool {
         let applied = self.raw.store().term_of(self.state.applied());
         self.raw.raft.state == StateRole::Leader && applied == Some(self.raw.raft.term)
     }
@@ -179,7 +184,7 @@ impl Replica {
     pub fn tick(&mut self) {
         self.raw.tick();
         self.uncompared_ticks = self.uncompared_ticks.map(|ticks| ticks + 1);
-        if self.leads()
+        if self.is_active_leader()
             && self.uncompared_ticks.take_if(|ticks| *ticks >= self.config.compare_ticks).is_some()
         {
             // Fails only if too many proposals are pending; the next entry then restarts the count.
@@ -219,7 +224,7 @@ impl Replica {
     fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
         let own =
             OwnLog { identity: self.state.identity(), term: self.term(), last_index: self.last_entry().1 };
-        match continuity::judge(own, header, message) {
+        match continuity::check_message(own, header, message) {
             Verdict::Step => return self.fatal.is_none(),
             Verdict::Ignore => {}
             Verdict::Dispute => drop(self.disputed.insert(message.from, header.sender)),
@@ -232,11 +237,11 @@ impl Replica {
     ///
     /// # Errors
     /// The proposal was rejected. Nothing is changed.
-    pub fn propose(&mut self, command: &Command) -> Result<Ticket, NotTaken> {
-        self.check_leads()?;
-        let (needs, level) = (command.op.needs(), self.state.level());
+    pub fn propose(&mut self, command: &Command) -> Result<Ticket, SubmitError> {
+        self.check_leader()?;
+        let (needs, level) = (command.op.min_version(), self.state.cluster_version());
         if needs > level {
-            return Err(NotTaken::Early { needs, level });
+            return Err(SubmitError::VersionTooLow { needs, level });
         }
         let before = self.raw.raft.raft_log.last_index();
         self.append(command)?;
@@ -249,16 +254,16 @@ impl Replica {
 
     /// Proposes a command to Raft, tagging the entry with this leadership's id (see
     /// [`LogPosition::leadership`]).
-    fn append(&mut self, command: &Command) -> Result<(), NotTaken> {
+    fn append(&mut self, command: &Command) -> Result<(), SubmitError> {
         let leadership = mix(self.config.nonce ^ mix(self.term()));
         let bytes = codec::encode_command(command)?;
-        self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| NotTaken::Busy)
+        self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| SubmitError::Busy)
     }
 
     /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`] confirm that
     /// this voter is still the leader.
-    pub fn read_index(&mut self) -> Result<Ticket, NotTaken> {
-        self.check_leads()?;
+    pub fn read_index(&mut self) -> Result<Ticket, SubmitError> {
+        self.check_leader()?;
         let ticket = self.ticket();
         self.raw.read_index(ticket.0.to_be_bytes().to_vec());
         self.reads.push(ticket);
@@ -285,7 +290,7 @@ impl Replica {
     ///
     /// # Errors
     /// Any error is fatal: the process must stop.
-    pub fn ready(&mut self) -> Result<Option<Effects>, Fatal> {
+    pub fn ready(&mut self) -> Result<Option<Effects>, FatalError> {
         if let Some(fatal) = self.fatal.take() {
             return Err(fatal);
         }
@@ -293,13 +298,13 @@ impl Replica {
         let mut effects = Effects { persist, ..Effects::default() };
         self.fail_if_deposed(&mut effects);
         if self.raw.has_ready() {
-            self.turn(&mut effects)?;
+            self.process_ready(&mut effects)?;
         }
         self.serve_reads(&mut effects);
         let idle = effects.persist.is_empty()
             && effects.early.is_empty()
             && effects.messages.is_empty()
-            && effects.answers.is_empty()
+            && effects.responses.is_empty()
             && effects.reads.is_empty()
             && effects.applied.is_empty()
             && effects.draft.is_none()
@@ -309,7 +314,7 @@ impl Replica {
 
     /// Processes one raft-rs `Ready`. Entries are reported to Raft as persisted here, which is safe because
     /// the host persists them before any of these effects become visible.
-    fn turn(&mut self, effects: &mut Effects) -> Result<(), Fatal> {
+    fn process_ready(&mut self, effects: &mut Effects) -> Result<(), FatalError> {
         let mut ready = self.raw.ready();
         effects.early = self.envelopes(&ready.take_messages());
         if !ready.snapshot().is_empty() {
@@ -343,62 +348,72 @@ impl Replica {
         Ok(())
     }
 
-    fn apply_entries(&mut self, entries: Vec<Entry>, effects: &mut Effects) -> Result<(), Fatal> {
+    fn apply_entries(&mut self, entries: Vec<Entry>, effects: &mut Effects) -> Result<(), FatalError> {
         entries.into_iter().try_for_each(|entry| self.apply_entry(&entry, effects))
     }
 
-    fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), Fatal> {
+    fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
         let index = entry.index;
         if entry.get_entry_type() != EntryType::EntryNormal {
-            return Err(Fatal::Membership { index });
+            return Err(FatalError::Membership { index });
         }
         let mut wants_snapshot = index.is_multiple_of(self.snapshot_every());
         if entry.data.is_empty() {
             self.uncompared_ticks.get_or_insert(0);
-            apply_nothing(&mut self.state, index);
-            effects.applied.push(Applied { index, changes: Vec::new(), concerned: Concerned::default() });
+            apply_noop(&mut self.state, index);
+            effects.applied.push(AppliedEntry {
+                index,
+                changes: Vec::new(),
+                affected: AffectedNodes::default(),
+            });
         } else {
             let command = codec::decode_command(&entry.data);
-            let command = command.map_err(|cause| Fatal::Entry { index, cause })?;
+            let command = command.map_err(|cause| FatalError::Entry { index, cause })?;
             self.compare_with(&command.op)?;
             wants_snapshot |= command.op == Op::TakeSnapshot;
             let leadership = entry.context.first_chunk().copied().map_or(0, u64::from_be_bytes);
             self.state.identity_mut().record(leadership, index);
-            if let Op::RaiseLevel { to } = command.op {
-                check_level(&self.config, to)?;
+            if let Op::RaiseClusterVersion { to } = command.op {
+                check_version(&self.config, to)?;
             }
             let outcome = apply(&mut self.state, index, &command);
-            let (changes, concerned) = (outcome.changes, outcome.concerned);
-            effects.applied.push(Applied { index, changes, concerned });
-            self.answer(entry, outcome.result, effects);
+            let (changes, affected) = (outcome.changes, outcome.affected);
+            effects.applied.push(AppliedEntry { index, changes, affected });
+            self.respond(entry, outcome.result, effects);
         }
         if wants_snapshot && !self.drafting {
             self.drafting = true;
             let voters = self.raw.store().voters().clone();
-            effects.draft = Some(Draft { tables: self.state.tables().clone(), term: entry.term, voters });
+            effects.draft =
+                Some(SnapshotDraft { tables: self.state.tables().clone(), term: entry.term, voters });
         }
         Ok(())
     }
 
     /// Responds to the local proposal at this entry's index, if there is one.
-    fn answer(&mut self, entry: &Entry, result: Result<crate::Reply, crate::Refusal>, effects: &mut Effects) {
+    fn respond(
+        &mut self,
+        entry: &Entry,
+        result: Result<crate::Reply, crate::Refusal>,
+        effects: &mut Effects,
+    ) {
         if let Some((term, ticket)) = self.proposals.remove(&entry.index) {
-            let done = Done { index: entry.index, result };
-            let result = if term == entry.term { Ok(done) } else { Err(Unanswered::Dropped) };
-            effects.answers.push(Answer { ticket, result });
+            let done = AppliedProposal { index: entry.index, result };
+            let result = if term == entry.term { Ok(done) } else { Err(LeadershipLost::Dropped) };
+            effects.responses.push(ProposalResponse { ticket, result });
         }
     }
 
     /// Replaces the local state and log with a snapshot from the leader.
-    fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), Fatal> {
+    fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), FatalError> {
         let state = codec::decode_state(&snapshot.data)?;
         if let Err(LogMismatch::Behind { seen }) =
             state.identity().check_contains(self.state.identity().position().as_ref())
         {
-            return Err(Fatal::Forked { leader: self.raw.raft.leader_id, index: seen.index });
+            return Err(FatalError::Forked { leader: self.raw.raft.leader_id, index: seen.index });
         }
         self.state = state;
-        check_level(&self.config, self.state.level())?;
+        check_version(&self.config, self.state.cluster_version())?;
         effects.persist.snapshot = Some(snapshot.encode_to_vec().into());
         effects.persist.clear_entries = true;
         effects.restored = true;
@@ -414,13 +429,13 @@ impl Replica {
         every * (self.state.tasks().len() as u64 / every).max(1).next_power_of_two()
     }
 
-    /// Installs a serialized [`Draft`] and compacts the log. Call [`Replica::ready`] next.
+    /// Installs a serialized [`SnapshotDraft`] and compacts the log. Call [`Replica::ready`] next.
     ///
     /// # Errors
     /// The snapshot differs from the leader's: the process must stop.
-    pub fn finish_snapshot(&mut self, finished: Finished) -> Result<(), Fatal> {
+    pub fn finish_snapshot(&mut self, finished: EncodedSnapshot) -> Result<(), FatalError> {
         self.drafting = false;
-        let Finished { snapshot, bytes, fingerprint } = finished;
+        let EncodedSnapshot { snapshot, bytes, fingerprint } = finished;
         let index = snapshot.get_metadata().index;
         if index <= self.raw.store().snapshot_index() {
             // A snapshot from the leader has superseded this one.
@@ -438,7 +453,7 @@ impl Replica {
     /// because the next snapshot is compared anyway.
     fn propose_comparison(&mut self) {
         if std::mem::take(&mut self.compare)
-            && self.leads()
+            && self.is_active_leader()
             && let Some((index, digest)) = self.digest
         {
             let op = Op::Compare { release: codec::RELEASE.into(), index, digest };
@@ -448,7 +463,7 @@ impl Replica {
         }
     }
 
-    fn compare_with(&mut self, op: &Op) -> Result<(), Fatal> {
+    fn compare_with(&mut self, op: &Op) -> Result<(), FatalError> {
         if let Op::Compare { release, index, digest } = op {
             self.expected = (release == codec::RELEASE).then_some((*index, *digest));
         } else if *op == Op::TakeSnapshot {
@@ -460,10 +475,10 @@ impl Replica {
     }
 
     /// Compares the latest local snapshot with the leader's, once both fingerprints are known.
-    fn check_expected(&self) -> Result<(), Fatal> {
+    fn check_expected(&self) -> Result<(), FatalError> {
         match (self.expected, self.digest) {
             (Some((index, leaders)), Some((own_index, own))) if index == own_index && leaders != own => {
-                Err(Fatal::Diverged { index, own, leaders })
+                Err(FatalError::Diverged { index, own, leaders })
             }
             (Some(_) | None, _) => Ok(()),
         }
@@ -474,12 +489,14 @@ impl Replica {
         if self.raw.raft.state == StateRole::Leader {
             return;
         }
-        let unknown = Unanswered::Unknown;
+        let unknown = LeadershipLost::Unknown;
         let proposals = std::mem::take(&mut self.proposals).into_values();
-        effects.answers.extend(proposals.map(|(_, ticket)| Answer { ticket, result: Err(unknown) }));
+        effects
+            .responses
+            .extend(proposals.map(|(_, ticket)| ProposalResponse { ticket, result: Err(unknown) }));
         self.confirmed.clear();
         let reads = std::mem::take(&mut self.reads).into_iter();
-        effects.reads.extend(reads.map(|ticket| ReadAnswer { ticket, index: Err(unknown) }));
+        effects.reads.extend(reads.map(|ticket| ReadResponse { ticket, index: Err(unknown) }));
     }
 
     fn serve_reads(&mut self, effects: &mut Effects) {
@@ -487,16 +504,16 @@ impl Replica {
         let served = self.confirmed.extract_if(.., |(_, index)| *index <= applied);
         for (ticket, index) in served {
             self.reads.retain(|waiting| *waiting != ticket);
-            effects.reads.push(ReadAnswer { ticket, index: Ok(index) });
+            effects.reads.push(ReadResponse { ticket, index: Ok(index) });
         }
     }
 
-    fn check_leads(&self) -> Result<(), NotTaken> {
+    fn check_leader(&self) -> Result<(), SubmitError> {
         match self.raw.raft.state {
-            StateRole::Leader if self.leads() => Ok(()),
-            StateRole::Leader => Err(NotTaken::NotReady),
+            StateRole::Leader if self.is_active_leader() => Ok(()),
+            StateRole::Leader => Err(SubmitError::NotReady),
             StateRole::Follower | StateRole::Candidate | StateRole::PreCandidate => {
-                Err(NotTaken::NotLeader { leader: self.leader() })
+                Err(SubmitError::NotLeader { leader: self.leader() })
             }
         }
     }
@@ -519,9 +536,9 @@ impl Replica {
 }
 
 /// Checks that this scheduler supports the given cluster version.
-fn check_level(config: &Config, level: Level) -> Result<(), TooOld> {
-    let knows = config.knows;
-    if level > knows { Err(TooOld { level, knows }) } else { Ok(()) }
+fn check_version(config: &ReplicaConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
+    let knows = config.max_version;
+    if version > knows { Err(UnsupportedClusterVersion { level: version, knows }) } else { Ok(()) }
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {

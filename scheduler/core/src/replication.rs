@@ -14,7 +14,7 @@ use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::replication::ReplicationPolicy;
 use dray_model::spec::{WorkloadKind, WorkloadSpec};
-use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeCopy};
+use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeReplica};
 use std::fmt;
 use std::time::Duration;
 
@@ -97,9 +97,9 @@ impl<'a> VolumeGroup<'a> {
 
     /// The node that all of the group's volumes are replicated to, if there is one.
     pub fn replica_node(&self) -> Option<&'a NodeName> {
-        let node = &self.first().copy.as_ref()?.node;
+        let node = &self.first().replica.as_ref()?.node;
         self.volumes()
-            .all(|volume| volume.copy.as_ref().is_some_and(|copy| copy.node == *node))
+            .all(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *node))
             .then_some(node)
     }
 
@@ -110,8 +110,8 @@ impl<'a> VolumeGroup<'a> {
 
     /// The first volume's replica within a consistent snapshot of the whole group, if there is such a
     /// snapshot.
-    pub fn complete_replica(&self) -> Option<&'a VolumeCopy> {
-        let is_complete = |replica: &&VolumeCopy| {
+    pub fn complete_replica(&self) -> Option<&'a VolumeReplica> {
+        let is_complete = |replica: &&VolumeReplica| {
             replica.at_ms.is_some() && self.volumes().all(|volume| counterpart(volume, replica).is_some())
         };
         self.first().replicas().find(is_complete)
@@ -119,16 +119,16 @@ impl<'a> VolumeGroup<'a> {
 
     /// Whether the replica has every write to every volume in the group.
     pub fn is_in_sync(&self) -> bool {
-        let in_sync = |volume: &Volume| volume.copy.as_ref().is_some_and(|copy| copy.in_sync);
+        let in_sync = |volume: &Volume| volume.replica.as_ref().is_some_and(|copy| copy.in_sync);
         self.replica_node().is_some() && self.volumes().all(in_sync)
     }
 
     /// Whether the volumes can't be written until a task is placed on them again.
     pub fn is_idle(&self) -> bool {
         let (state, slot) = (self.state, &self.first().id.task);
-        let is_carried = !self.first().id.is_left_behind() && state.carried_volumes(slot).next().is_some();
+        let is_carried = !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
         state.task(slot).filter(|_| is_carried).is_none_or(|task| {
-            let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_ended(task);
+            let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_exited(task);
             (task.node.is_none() || has_stopped) && !state.is_fenced(task)
         })
     }
@@ -141,7 +141,7 @@ impl<'a> VolumeGroup<'a> {
     /// The spec of the workload that uses the group.
     pub(crate) fn spec(&self) -> Option<&'a WorkloadSpec> {
         let id = &self.first().id;
-        self.state.workload(&id.task.workload).filter(|_| !id.is_left_behind()).map(|workload| &workload.spec)
+        self.state.workload(&id.task.workload).filter(|_| !id.is_detached()).map(|workload| &workload.spec)
     }
 
     /// The node that a user has requested the group be moved to.
@@ -152,8 +152,8 @@ impl<'a> VolumeGroup<'a> {
     /// Whether the group has to leave its node. A daemon's volumes stay with their task.
     pub fn must_leave(&self) -> bool {
         let is_drained = self.state.node(&self.first().node).is_some_and(|node| node.draining);
-        let is_seated = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
-        (is_drained && !is_seated) || self.destination().is_some()
+        let is_daemon = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
+        (is_drained && !is_daemon) || self.destination().is_some()
     }
 
     /// The additional disk capacity that a node needs for the group's replica, beyond the volume replicas it
@@ -166,25 +166,25 @@ impl<'a> VolumeGroup<'a> {
     /// Whether a node has the disk capacity for a replica. False for the replica's own node if the volumes have outgrown it.
     pub(crate) fn fits(&self, node: &Node) -> bool {
         let needed = self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
-        needed <= node.about.room().disk_bytes
+        needed <= node.info.allocatable().disk_bytes
     }
 
     /// Whether the group may be moved to a node.
     pub(crate) fn may_move_to(&self, node: &Node) -> bool {
         let is_wanted = self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
-        is_wanted && node.is_open() && node.name != self.first().node && self.fits(node)
+        is_wanted && node.is_schedulable() && node.name != self.first().node && self.fits(node)
     }
 
     /// The replication lag: the period of writes that a replica lacks, if the task could write until
     /// `until_ms`.
-    pub fn lag(replica: &VolumeCopy, until_ms: u64) -> Duration {
+    pub fn lag(replica: &VolumeReplica, until_ms: u64) -> Duration {
         let lag_ms = if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
     /// Returns the replica that the group's task can fail over to automatically, or the reason why there is
     /// none.
-    pub fn failover(&self) -> Result<&'a VolumeCopy, FailoverBlocker> {
+    pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
         let primary = &self.first().node;
         let lost = self.state.node(primary).filter(|node| node.liveness == Liveness::Lost);
         let lost = lost.ok_or_else(|| FailoverBlocker::PrimaryReady(primary.clone()))?;
@@ -200,7 +200,7 @@ impl<'a> VolumeGroup<'a> {
 }
 
 /// A volume's replica that is on the same node and from the same snapshot as `other`.
-pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeCopy) -> Option<&'v VolumeCopy> {
+pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeReplica) -> Option<&'v VolumeReplica> {
     volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
 }
 
@@ -221,7 +221,7 @@ impl fmt::Display for FailoverBlocker {
 impl State {
     /// Whether a slot whose volumes are on a lost node can fail over, because another node has a recent
     /// replica of all of them.
-    pub(crate) fn has_heir(&self, slot: &TaskId) -> bool {
+    pub(crate) fn can_fail_over(&self, slot: &TaskId) -> bool {
         VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
     }
 }

@@ -1,99 +1,99 @@
 //! The replicated cluster state, and the indexes derived from it.
 //!
 //! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the indexes
-//! consistent and records the change for watchers. A snapshot contains only the [`Tables`]; the indexes are
+//! consistent and records the change for watchers. A snapshot contains only the [`StateTables`]; the indexes are
 //! rebuilt on load.
 
 mod addresses;
+mod comparable;
+mod epochs;
 mod events;
-mod grants;
 mod identity;
 mod images;
+mod keepers;
 mod migrations;
 mod progress;
 mod requests;
 mod revisions;
 mod secrets;
-mod shares;
 mod usage;
 mod volumes;
-mod words;
 mod write;
 
-pub use addresses::Addresses;
-pub use events::Events;
-pub use grants::{Grant, Grants};
-pub use identity::{Hold, Identity};
-pub use migrations::{FINISHED_KEPT, Migrations};
-pub(crate) use requests::Known;
-pub use requests::{REQUESTS_KEPT, Requests};
-pub use shares::{CHECKPOINT_COPIES, IMAGE_COPIES};
-pub(crate) use usage::{Claim, disk, has_stopped, needs};
-pub use usage::{NodeUse, Taken};
+pub use addresses::AddressPool;
+pub use epochs::{EpochGrant, EpochGrants};
+pub use events::EventLog;
+pub use identity::{ClusterHold, ClusterIdentity};
+pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
+pub use migrations::{FINISHED_MIGRATIONS_KEPT, Migrations};
+pub(crate) use requests::RequestLookup;
+pub use requests::{REQUESTS_KEPT, ReplyCache};
+pub use usage::{NodeAllocation, Reservation};
+pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
 pub use volumes::Volumes;
 
-use crate::council::Councils;
-use crate::level::Level;
-use crate::outcome::{Change, Concerned};
+use crate::outcome::{AffectedNodes, Change};
+use crate::version::ClusterVersion;
+use crate::witness::WitnessSets;
 use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
-use dray_model::resources::Amounts;
+use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
-use progress::Progress;
+use keepers::KeeperIndex;
+use progress::ReconcileIndex;
 use serde::{Deserialize, Serialize};
-use shares::Shares;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use usage::Usage;
+use usage::AllocationIndex;
 
 /// The persistent part of the state, which is stored in a Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Tables {
-    pub(crate) level: Level,
+pub struct StateTables {
+    pub(crate) level: ClusterVersion,
     pub(crate) applied: u64,
     pub(crate) clock_ms: u64,
-    pub(crate) identity: Identity,
-    pub(crate) addresses: Addresses,
+    pub(crate) identity: ClusterIdentity,
+    pub(crate) addresses: AddressPool,
     pub(crate) workloads: BTreeMap<WorkloadName, Workload>,
     /// Templates of the current revision, of revisions that tasks still run, and of the revision history.
     /// Images are pinned by digest.
     pub(crate) templates: BTreeMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
-    pub(crate) grants: Grants,
+    pub(crate) grants: EpochGrants,
     pub(crate) nodes: BTreeMap<NodeName, Node>,
     /// Each node's session ID: the log index of its latest registration.
     pub(crate) sessions: BTreeMap<NodeName, u64>,
     pub(crate) migrations: Migrations,
     pub(crate) images: BTreeMap<String, Image>,
     pub(crate) checkpoints: BTreeMap<CheckpointName, Checkpoint>,
-    pub(crate) councils: Councils,
+    pub(crate) witness_sets: WitnessSets,
     #[serde(default)]
     pub(crate) balancer: BalancerSettings,
     pub(crate) volumes: Volumes,
-    pub(crate) service_addresses: Addresses,
+    pub(crate) service_addresses: AddressPool,
     /// Secrets of all kinds, keyed by `KIND/NAME`.
     pub(crate) secrets: BTreeMap<String, Secret>,
-    pub(crate) events: Events,
-    pub(crate) requests: Requests,
+    pub(crate) events: EventLog,
+    pub(crate) requests: ReplyCache,
 }
 
 /// The replicated state of the cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct State {
-    tables: Tables,
-    usage: Usage,
-    shares: Shares,
-    progress: Progress,
+    tables: StateTables,
+    usage: AllocationIndex,
+    keepers: KeeperIndex,
+    progress: ReconcileIndex,
     /// Tasks that will be restored from a checkpoint.
     restoring: BTreeSet<TaskId>,
     /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
-    neighborly: BTreeSet<WorkloadName>,
+    with_affinity: BTreeSet<WorkloadName>,
     changes: Vec<Change>,
-    concerned: Concerned,
+    concerned: AffectedNodes,
     /// The user whose command is being applied.
     user: Option<String>,
 }
@@ -101,43 +101,43 @@ pub struct State {
 impl State {
     /// Creates the state of an empty cluster. All Raft voters start from the same state.
     pub fn new(cidr: ClusterCidr) -> State {
-        State::from_tables(Tables {
-            level: Level::FIRST,
+        State::from_tables(StateTables {
+            level: ClusterVersion::FIRST,
             applied: 0,
             clock_ms: 0,
-            identity: Identity::default(),
-            addresses: Addresses::new(cidr),
+            identity: ClusterIdentity::default(),
+            addresses: AddressPool::new(cidr),
             workloads: BTreeMap::new(),
             templates: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            grants: Grants::default(),
+            grants: EpochGrants::default(),
             nodes: BTreeMap::new(),
             sessions: BTreeMap::new(),
             migrations: Migrations::default(),
             images: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
-            councils: Councils::default(),
+            witness_sets: WitnessSets::default(),
             balancer: BalancerSettings::default(),
             volumes: Volumes::default(),
-            service_addresses: Addresses::new(cidr.services()),
+            service_addresses: AddressPool::new(cidr.services()),
             secrets: BTreeMap::new(),
-            events: Events::default(),
-            requests: Requests::default(),
+            events: EventLog::default(),
+            requests: ReplyCache::default(),
         })
     }
 
-    pub(crate) fn from_tables(tables: Tables) -> State {
+    pub(crate) fn from_tables(tables: StateTables) -> State {
         State {
-            usage: Usage::of(&tables),
-            shares: Shares::of(&tables),
-            progress: Progress::of(&tables),
+            usage: AllocationIndex::of(&tables),
+            keepers: KeeperIndex::of(&tables),
+            progress: ReconcileIndex::of(&tables),
             restoring: tables
                 .tasks
                 .values()
                 .filter(|task| task.restore.is_some())
                 .map(|t| t.id.clone())
                 .collect(),
-            neighborly: tables
+            with_affinity: tables
                 .workloads
                 .values()
                 .filter(|w| w.spec.template.affinity.names_workloads())
@@ -145,12 +145,12 @@ impl State {
                 .collect(),
             tables,
             changes: Vec::new(),
-            concerned: Concerned::default(),
+            concerned: AffectedNodes::default(),
             user: None,
         }
     }
 
-    pub(crate) fn tables(&self) -> &Tables {
+    pub(crate) fn tables(&self) -> &StateTables {
         &self.tables
     }
 
@@ -160,7 +160,7 @@ impl State {
     }
 
     /// Returns the cluster version, which determines how commands are applied.
-    pub fn level(&self) -> Level {
+    pub fn cluster_version(&self) -> ClusterVersion {
         self.tables.level
     }
 
@@ -170,13 +170,13 @@ impl State {
     }
 
     /// Returns the workloads that have an `affinity.with` or `affinity.awayFrom` rule.
-    pub(crate) fn with_neighbor_rules(&self) -> impl Iterator<Item = &Workload> {
-        self.neighborly.iter().filter_map(|name| self.workload(name))
+    pub(crate) fn workloads_with_affinity(&self) -> impl Iterator<Item = &Workload> {
+        self.with_affinity.iter().filter_map(|name| self.workload(name))
     }
 
     /// Returns the witness nodes, which agents consult when there is no leader.
-    pub fn councils(&self) -> &Councils {
-        &self.tables.councils
+    pub fn witnesses(&self) -> &WitnessSets {
+        &self.tables.witness_sets
     }
 
     /// Returns the latest leader timestamp of any applied command, in Unix milliseconds. Never decreases.
@@ -185,7 +185,7 @@ impl State {
     }
 
     /// Returns the cluster's identity, including whether the cluster is on hold.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &ClusterIdentity {
         &self.tables.identity
     }
 
@@ -245,24 +245,24 @@ impl State {
     pub fn is_vacant(&self, task: &Task) -> bool {
         let Some(owner) = &task.node else { return true };
         let ended = task.observed.phase == TaskPhase::Stopped;
-        let leased = self.grants().on_node_loss(&task.id).is_leased();
+        let leased = self.epoch_grants().on_node_loss(&task.id).is_leased();
         let lost = self.node(owner).is_none_or(|node| node.liveness == Liveness::Lost);
         (ended || (lost && leased)) && !self.is_fenced(task)
     }
 
     /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.
-    pub fn has_ended(&self, task: &Task) -> bool {
+    pub fn has_exited(&self, task: &Task) -> bool {
         task.observed.phase == TaskPhase::Exited && task.restore.is_none()
     }
 
     /// Whether a task has exited permanently at its workload's current revision.
     pub fn is_done(&self, task: &Task) -> bool {
         let current = self.workload(&task.id.workload).is_some_and(|w| w.revision == task.revision);
-        current && self.has_ended(task)
+        current && self.has_exited(task)
     }
 
     /// Whether a task belongs to a daemon workload and is therefore pinned to its node.
-    pub fn is_seated(&self, task: &Task) -> bool {
+    pub fn is_daemon_task(&self, task: &Task) -> bool {
         self.workload(&task.id.workload).is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
     }
 
@@ -277,17 +277,17 @@ impl State {
     }
 
     /// Whether a deleted node's record can be removed: the node is lost and no migration still depends on it.
-    pub(crate) fn has_left(&self, node: &Node) -> bool {
+    pub(crate) fn is_removable(&self, node: &Node) -> bool {
         let open = |m: &Migration| match m.is_undecided() {
             true => m.source == node.name || m.target == node.name,
             // The post-copy target has yet to report that the remaining memory is lost.
-            false => m.source == node.name && m.lends(),
+            false => m.source == node.name && m.is_postcopy_pending(),
         };
         node.deleting && node.liveness == Liveness::Lost && !self.migrations().values().any(open)
     }
 
     /// Returns each task's fencing epoch and node loss policy.
-    pub fn grants(&self) -> &Grants {
+    pub fn epoch_grants(&self) -> &EpochGrants {
         &self.tables.grants
     }
 
@@ -305,28 +305,28 @@ impl State {
     }
 
     /// Returns the resources reserved on a node by its tasks and by incoming migrations.
-    pub fn used(&self, node: &NodeName) -> Amounts {
-        self.usage.of_node(node).taken.amounts
+    pub fn used(&self, node: &NodeName) -> ResourceAmounts {
+        self.usage.of_node(node).reserved.amounts
     }
 
     /// Returns the resources that a task requests.
-    pub fn needs(&self, task: &TaskId) -> Amounts {
+    pub fn needs(&self, task: &TaskId) -> ResourceAmounts {
         usage::needs_of(&self.tables, task)
     }
 
     /// Returns the resources that a task reserves on its node.
-    pub(crate) fn claim<'a>(&'a self, task: &'a Task) -> Claim<'a> {
-        Claim::of(&self.tables, task)
+    pub(crate) fn claim<'a>(&'a self, task: &'a Task) -> ResourceClaim<'a> {
+        ResourceClaim::of(&self.tables, task)
     }
 
     /// Returns a node's reservations and the tasks that hold them.
-    pub fn usage(&self, node: &NodeName) -> &NodeUse {
+    pub fn usage(&self, node: &NodeName) -> &NodeAllocation {
         self.usage.of_node(node)
     }
 
     /// Returns a node's unreserved resources.
-    pub fn free(&self, node: &Node) -> Amounts {
-        node.about.room().minus(self.used(&node.name))
+    pub fn free(&self, node: &Node) -> ResourceAmounts {
+        node.info.allocatable().minus(self.used(&node.name))
     }
 
     /// Returns all in-progress migrations and the most recently finished ones.
@@ -387,17 +387,17 @@ impl State {
         let slot = &volume.id.task;
         let wanted = self.is_wanted(slot);
         let runs = || self.task(slot).is_some_and(|task| !self.is_vacant(task));
-        Some(slot).filter(|_| !volume.id.is_left_behind() && (wanted || runs()))
+        Some(slot).filter(|_| !volume.id.is_detached() && (wanted || runs()))
     }
 
     /// Returns the nodes designated to store a checkpoint for redundancy, whether or not their tasks need it.
-    pub(crate) fn share(&self, checkpoint: &CheckpointName) -> &[NodeName] {
-        self.shares.of_checkpoint(checkpoint)
+    pub(crate) fn checkpoint_keepers(&self, checkpoint: &CheckpointName) -> &[NodeName] {
+        self.keepers.of_checkpoint(checkpoint)
     }
 
     /// Returns the nodes designated to store an image for redundancy, whether or not their tasks need it.
-    pub(crate) fn keepers(&self, image: &Image) -> &[NodeName] {
-        self.shares.of_image(&image.reference)
+    pub(crate) fn image_keepers(&self, image: &Image) -> &[NodeName] {
+        self.keepers.of_image(&image.reference)
     }
 
     /// Returns the workloads that may need reconciliation. All others are in their desired state.
@@ -412,11 +412,11 @@ impl State {
 
     /// Returns a workload's pending tasks.
     pub(crate) fn waiting_of<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Task> {
-        self.wanted_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
+        self.desired_tasks_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
     }
 
     /// Returns a workload's tasks in desired slots, excluding surplus tasks.
-    pub(crate) fn wanted_of<'a>(
+    pub(crate) fn desired_tasks_of<'a>(
         &'a self,
         workload: &'a Workload,
     ) -> impl DoubleEndedIterator<Item = &'a Task> {
@@ -424,7 +424,7 @@ impl State {
     }
 
     /// Returns the cluster's recent events.
-    pub fn events(&self) -> &Events {
+    pub fn events(&self) -> &EventLog {
         &self.tables.events
     }
 }

@@ -5,23 +5,28 @@ use crate::command::{Command, Op};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::node::{About, Capabilities};
-use dray_model::resources::Amounts;
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
 use dray_model::spec::Labels;
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Returns the node info that the agent of `node-<n>` registers with.
-pub(crate) fn about(number: u8, memory_mib: u64) -> About {
-    About {
+pub(crate) fn node_info(number: u8, memory_mib: u64) -> NodeInfo {
+    NodeInfo {
         boot_id: "boot-1".into(),
         labels: Labels::new(),
-        capacity: Amounts { cpu_millis: 4000, memory_bytes: memory_mib << 20, pids: 10_000, disk_bytes: 0 },
+        capacity: ResourceAmounts {
+            cpu_millis: 4000,
+            memory_bytes: memory_mib << 20,
+            pids: 10_000,
+            disk_bytes: 0,
+        },
         peer_address: SocketAddr::from(([10, 77, 0, number], 7002)),
         underlay_ip: Ipv4Addr::new(10, 77, 0, number),
         capabilities: Capabilities {
             criu: "4.2.1".into(),
             cpus: 4,
-            packet_filter: true,
+            firewall: true,
             ..Capabilities::default()
         },
     }
@@ -39,14 +44,14 @@ pub(crate) fn cluster(nodes: u8) -> State {
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
     (1..=nodes).for_each(|number| join(&mut state, number));
     let members = state.nodes().keys().cloned().collect();
-    run(&mut state, Op::ChooseCouncil { members }).unwrap();
-    let since = state.councils().since();
-    run(&mut state, Op::SettleCouncil { since }).unwrap();
+    run(&mut state, Op::ChooseWitnesses { members }).unwrap();
+    let since = state.witnesses().since();
+    run(&mut state, Op::PruneWitnessSets { since }).unwrap();
     state
 }
 
 /// Registers `node-<n>` with 1 GiB of memory.
 pub(crate) fn join(state: &mut State, number: u8) {
-    let (name, about) = (format!("node-{number}").parse().unwrap(), Box::new(about(number, 1024)));
-    run(state, Op::RegisterNode { name, about }).unwrap();
+    let (name, info) = (format!("node-{number}").parse().unwrap(), Box::new(node_info(number, 1024)));
+    run(state, Op::RegisterNode { name, info }).unwrap();
 }

@@ -1,7 +1,7 @@
 //! Checks that this crate can't do I/O, by allowing only the dependencies listed here.
 
 /// Allowed dependencies, each with the reason why it is needed.
-const ALLOWED: [&str; 8] = [
+const ALLOWED_DEPENDENCIES: [&str; 8] = [
     "dray-model", // shared data types
     "serde",      // serialization of commands and state
     "serde_json", // the serialization format
@@ -13,19 +13,19 @@ const ALLOWED: [&str; 8] = [
 ];
 
 #[test]
-fn nothing_that_does_io_is_a_dependency() {
+fn has_no_io_dependencies() {
     let manifest = include_str!("../Cargo.toml");
     let section = manifest.split("[dependencies]").nth(1).unwrap();
     let section = section.split("\n[").next().unwrap();
     let lines = section.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let names = lines.map(|line| line.split(['.', ' ', '=']).next().unwrap());
     for name in names {
-        assert!(ALLOWED.contains(&name), "{name} is not an allowed dependency");
+        assert!(ALLOWED_DEPENDENCIES.contains(&name), "{name} is not an allowed dependency");
     }
 }
 
 #[test]
-fn the_crate_forbids_unsafe_code_and_guards_its_matches() {
+fn forbids_unsafe_and_wildcard_matches() {
     let root = include_str!("../src/lib.rs");
     assert!(root.contains("#![forbid(unsafe_code)]"));
     assert!(root.contains("clippy::wildcard_enum_match_arm"));

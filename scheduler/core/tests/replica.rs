@@ -4,9 +4,10 @@
 
 use dray_model::ids::NodeName;
 use scheduler_core::replica::{
-    Config, Effects, Fatal, Founding, NotTaken, Recovered, StartError, Ticket, Unanswered,
+    BootstrapMembers, Effects, FatalError, LeadershipLost, Recovered, ReplicaConfig, StartError, SubmitError,
+    Ticket,
 };
-use scheduler_core::{Command, Level, Op, Replica, Reply, codec};
+use scheduler_core::{ClusterVersion, Command, Op, Replica, Reply, codec};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -44,18 +45,18 @@ impl Disk {
     }
 }
 
-struct Trio {
+struct TestCluster {
     replicas: BTreeMap<u64, Replica>,
     disks: BTreeMap<u64, Disk>,
-    cut: BTreeSet<u64>,
-    answers: BTreeMap<(u64, Ticket), Result<Reply, Unanswered>>,
-    reads: BTreeMap<(u64, Ticket), Result<u64, Unanswered>>,
+    partitioned: BTreeSet<u64>,
+    responses: BTreeMap<(u64, Ticket), Result<Reply, LeadershipLost>>,
+    reads: BTreeMap<(u64, Ticket), Result<u64, LeadershipLost>>,
     restored: u32,
     starts: u64,
 }
 
-fn config(id: u64) -> Config {
-    Config {
+fn config(id: u64) -> ReplicaConfig {
+    ReplicaConfig {
         id,
         voters: vec![1, 2, 3],
         cidr: "10.88.0.0/16".parse().unwrap(),
@@ -66,21 +67,21 @@ fn config(id: u64) -> Config {
         compare_ticks: 100,
         nonce: id,
         seed: id * 77,
-        knows: Level::LATEST,
+        max_version: ClusterVersion::LATEST,
     }
 }
 
-fn start(config: Config, stored: Recovered) -> Replica {
+fn start(config: ReplicaConfig, stored: Recovered) -> Replica {
     Replica::new(config, stored, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
 }
 
-fn founding() -> Founding {
-    Founding((1..=3).map(|id| (id, id)).collect())
+fn founding() -> BootstrapMembers {
+    BootstrapMembers((1..=3).map(|id| (id, id)).collect())
 }
 
-fn founded(config: Config) -> Replica {
+fn founded(config: ReplicaConfig) -> Replica {
     let mut replica = start(config, Recovered::default());
-    replica.found(&founding()).unwrap();
+    replica.bootstrap(&founding()).unwrap();
     replica
 }
 
@@ -98,16 +99,16 @@ fn register(number: u8) -> Command {
         },
     });
     let name = format!("node-{number}").parse().unwrap();
-    Command::new(1, Op::RegisterNode { name, about: Box::new(serde_json::from_value(about).unwrap()) })
+    Command::new(1, Op::RegisterNode { name, info: Box::new(serde_json::from_value(about).unwrap()) })
 }
 
-impl Trio {
-    fn new() -> Trio {
-        Trio {
+impl TestCluster {
+    fn new() -> TestCluster {
+        TestCluster {
             replicas: (1..=3).map(|id| (id, founded(config(id)))).collect(),
             disks: (1..=3).map(|id| (id, Disk::default())).collect(),
-            cut: BTreeSet::new(),
-            answers: BTreeMap::new(),
+            partitioned: BTreeSet::new(),
+            responses: BTreeMap::new(),
             reads: BTreeMap::new(),
             restored: 0,
             starts: 0,
@@ -119,7 +120,7 @@ impl Trio {
     }
 
     /// Performs all effects and delivers all messages until the cluster is idle.
-    fn settle(&mut self) -> Result<(), Fatal> {
+    fn settle(&mut self) -> Result<(), FatalError> {
         let mut wire = VecDeque::new();
         loop {
             let mut idle = true;
@@ -133,16 +134,16 @@ impl Trio {
                     }
                     self.restored += u32::from(effects.restored);
                     wire.extend(effects.messages.into_iter().map(|message| (*id, message)));
-                    for answer in effects.answers {
+                    for answer in effects.responses {
                         let result = answer.result.map(|done| done.result.unwrap());
-                        self.answers.insert((*id, answer.ticket), result);
+                        self.responses.insert((*id, answer.ticket), result);
                     }
                     self.reads.extend(effects.reads.iter().map(|read| ((*id, read.ticket), read.index)));
                 }
             }
             while let Some((from, message)) = wire.pop_front() {
                 idle = false;
-                let lost = self.cut.contains(&from) || self.cut.contains(&message.to);
+                let lost = self.partitioned.contains(&from) || self.partitioned.contains(&message.to);
                 if !lost {
                     let _ = self.at(message.to).step(&message.bytes);
                 }
@@ -167,8 +168,9 @@ impl Trio {
     fn leader(&mut self) -> u64 {
         for _ in 0..200 {
             self.tick(1);
-            let leads =
-                |(id, replica): (&u64, &Replica)| (replica.leads() && !self.cut.contains(id)).then_some(*id);
+            let leads = |(id, replica): (&u64, &Replica)| {
+                (replica.is_active_leader() && !self.partitioned.contains(id)).then_some(*id)
+            };
             if let Some(id) = self.replicas.iter().find_map(leads) {
                 return id;
             }
@@ -177,7 +179,7 @@ impl Trio {
     }
 
     /// Ticks until a voter hits a fatal error, and returns the error.
-    fn fatal(&mut self) -> Fatal {
+    fn fatal(&mut self) -> FatalError {
         let mut tick = || {
             self.replicas.values_mut().for_each(Replica::tick);
             self.settle().err()
@@ -195,7 +197,7 @@ impl Trio {
 
     fn restart(&mut self, id: u64) {
         self.starts += 1;
-        let config = Config { nonce: 100 + self.starts, ..config(id) };
+        let config = ReplicaConfig { nonce: 100 + self.starts, ..config(id) };
         self.replicas.insert(id, start(config, self.disks[&id].recovered()));
     }
 
@@ -205,67 +207,67 @@ impl Trio {
 }
 
 #[test]
-fn a_command_is_answered_once_it_is_applied_and_all_states_agree() {
-    let mut trio = Trio::new();
+fn command_is_applied_and_replicated() {
+    let mut trio = TestCluster::new();
     let leader = trio.leader();
     let ticket = trio.at(leader).propose(&register(1)).unwrap();
     trio.settle().unwrap();
-    assert!(matches!(trio.answers[&(leader, ticket)], Ok(Reply::Session { .. })));
+    assert!(matches!(trio.responses[&(leader, ticket)], Ok(Reply::Session { .. })));
     let follower = leader % 3 + 1;
     let refused = trio.at(follower).propose(&register(2));
-    assert!(matches!(refused, Err(NotTaken::NotLeader { leader: Some(id) }) if id == leader));
+    assert!(matches!(refused, Err(SubmitError::NotLeader { leader: Some(id) }) if id == leader));
     trio.tick(3);
     assert_eq!(trio.states().len(), 1);
 }
 
 #[test]
-fn a_read_waits_for_a_quorum() {
-    let mut trio = Trio::new();
+fn read_waits_for_quorum() {
+    let mut trio = TestCluster::new();
     let leader = trio.leader();
     let ticket = trio.at(leader).read_index().unwrap();
     trio.settle().unwrap();
     assert_eq!(trio.reads[&(leader, ticket)], Ok(trio.replicas[&leader].state().applied()));
-    trio.cut.insert(leader);
+    trio.partitioned.insert(leader);
     let stale = trio.at(leader).read_index().unwrap();
     trio.settle().unwrap();
     assert!(!trio.reads.contains_key(&(leader, stale)));
     let next = trio.leader();
     trio.tick(30);
     assert_ne!(next, leader);
-    assert_eq!(trio.reads[&(leader, stale)], Err(Unanswered::Unknown));
+    assert_eq!(trio.reads[&(leader, stale)], Err(LeadershipLost::Unknown));
 }
 
 #[test]
-fn a_deposed_leader_says_that_it_does_not_know() {
-    let mut trio = Trio::new();
+fn deposed_leader_reports_unknown_outcome() {
+    let mut trio = TestCluster::new();
     let old = trio.leader();
-    trio.cut.insert(old);
+    trio.partitioned.insert(old);
     let ticket = trio.at(old).propose(&register(1)).unwrap();
     trio.settle().unwrap();
     let new = trio.leader();
     let other = trio.at(new).propose(&register(2)).unwrap();
     trio.settle().unwrap();
-    trio.cut.clear();
+    trio.partitioned.clear();
     trio.tick(30);
-    assert_eq!(trio.answers[&(old, ticket)], Err(Unanswered::Unknown));
-    assert!(trio.answers[&(new, other)].is_ok());
+    assert_eq!(trio.responses[&(old, ticket)], Err(LeadershipLost::Unknown));
+    assert!(trio.responses[&(new, other)].is_ok());
     let nodes: Vec<&NodeName> = trio.replicas[&old].state().nodes().keys().collect();
     assert_eq!(nodes, [&"node-2".parse::<NodeName>().unwrap()], "the entry was overwritten");
     assert_eq!(trio.states().len(), 1);
 }
 
 #[test]
-fn a_follower_that_is_far_behind_gets_a_snapshot() {
-    let mut trio = Trio::new();
+fn lagging_follower_gets_snapshot() {
+    let mut trio = TestCluster::new();
     let leader = trio.leader();
     let behind = leader % 3 + 1;
-    trio.cut.insert(behind);
+    trio.partitioned.insert(behind);
     for number in 0..60 {
         trio.at(leader).propose(&register(number)).unwrap();
         trio.settle().unwrap();
     }
     assert!(trio.disks[&leader].entries.len() < 40, "the log should be compacted");
-    trio.cut.clear();
+    trio.partitioned.clear();
     trio.tick(30);
     assert_eq!(trio.restored, 1);
     assert_eq!(trio.states().len(), 1);
@@ -273,8 +275,8 @@ fn a_follower_that_is_far_behind_gets_a_snapshot() {
 }
 
 #[test]
-fn what_was_persisted_survives_a_restart_of_all() {
-    let mut trio = Trio::new();
+fn state_survives_full_restart() {
+    let mut trio = TestCluster::new();
     let leader = trio.leader();
     for number in 0..33 {
         trio.at(leader).propose(&register(number)).unwrap();
@@ -285,13 +287,13 @@ fn what_was_persisted_survives_a_restart_of_all() {
     assert_eq!(trio.replicas[&leader].state().nodes().len(), 33);
     let ticket = trio.at(leader).propose(&cordon("node-7")).unwrap();
     trio.tick(5);
-    assert_eq!(trio.answers[&(leader, ticket)], Ok(Reply::Done));
+    assert_eq!(trio.responses[&(leader, ticket)], Ok(Reply::Done));
     assert_eq!(trio.states().len(), 1);
 }
 
 #[test]
-fn a_replica_whose_state_differs_stops() {
-    let mut trio = Trio::new();
+fn diverged_replica_stops() {
+    let mut trio = TestCluster::new();
     let leader = trio.leader();
     for number in 0..30 {
         trio.at(leader).propose(&register(number)).unwrap();
@@ -300,43 +302,49 @@ fn a_replica_whose_state_differs_stops() {
     let index = 20;
     let op = Op::Compare { release: codec::RELEASE.into(), index, digest: 7 };
     trio.at(leader).propose(&Command::new(1, op)).unwrap();
-    assert!(matches!(trio.settle(), Err(Fatal::Diverged { index: 20, leaders: 7, .. })));
+    assert!(matches!(trio.settle(), Err(FatalError::Diverged { index: 20, leaders: 7, .. })));
 }
 
 #[test]
-fn an_entry_of_the_next_level_waits_for_the_raise_and_an_old_scheduler_stops_at_it() {
-    let upgraded = |id| (id, founded(Config { knows: Level::TEST_NEXT, ..config(id) }));
-    let mut trio = Trio::new();
+fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
+    let upgraded = |id| (id, founded(ReplicaConfig { max_version: ClusterVersion::TEST_NEXT, ..config(id) }));
+    let mut trio = TestCluster::new();
     trio.replicas.extend([1, 2].map(upgraded));
-    trio.cut.insert(3);
+    trio.partitioned.insert(3);
     let leader = trio.leader();
-    let new_entry = Command::new(1, Op::TestNextLevel);
+    let new_entry = Command::new(1, Op::TestNextVersion);
     let refused = trio.at(leader).propose(&new_entry).unwrap_err();
     assert_eq!(refused.to_string(), "this needs level 2, and the cluster is at level 1");
 
-    trio.at(leader).propose(&Command::new(1, Op::RaiseLevel { to: Level::TEST_NEXT })).unwrap();
+    trio.at(leader)
+        .propose(&Command::new(1, Op::RaiseClusterVersion { to: ClusterVersion::TEST_NEXT }))
+        .unwrap();
     trio.settle().unwrap();
     trio.at(leader).propose(&new_entry).unwrap();
     trio.settle().unwrap();
 
-    trio.cut.clear();
+    trio.partitioned.clear();
     let stopped = (0..10).find_map(|_| {
         trio.at(leader).tick();
         trio.settle().err()
     });
-    let said = stopped.unwrap().to_string();
-    assert!(said.contains("is at level 2, and this scheduler knows levels up to 1"), "{said}");
+    let message = stopped.unwrap().to_string();
+    assert!(message.contains("is at level 2, and this scheduler knows levels up to 1"), "{message}");
 }
 
 #[test]
-fn states_are_compared_long_before_the_next_snapshot_is_due() {
-    let mut trio = Trio::new();
+fn divergence_is_detected_between_snapshots() {
+    let mut trio = TestCluster::new();
     trio.register(0..1);
     trio.tick(300);
     let follower = trio.leader() % 3 + 1;
     let idle = trio.at(follower).state().applied();
     trio.tick(300);
-    assert_eq!(trio.at(follower).state().applied(), idle, "an idle cluster should append no comparison entries");
+    assert_eq!(
+        trio.at(follower).state().applied(),
+        idle,
+        "an idle cluster should append no comparison entries"
+    );
     // Corrupt the snapshot, as a bug or faulty memory would.
     let mut snapshot = trio.disks[&follower].snapshot.as_deref().unwrap().clone();
     let at = snapshot.windows(16).position(|text| text == br#""cordoned":false"#).unwrap();
@@ -344,32 +352,32 @@ fn states_are_compared_long_before_the_next_snapshot_is_due() {
     trio.disks.get_mut(&follower).unwrap().snapshot = Some(snapshot.into());
     trio.restart(follower);
     trio.register(1..2);
-    assert!(matches!(trio.fatal(), Fatal::Diverged { index, .. } if index < 20));
+    assert!(matches!(trio.fatal(), FatalError::Diverged { index, .. } if index < 20));
 }
 
 #[test]
-fn a_wiped_voter_cannot_take_part_in_the_same_founding_again() {
-    let mut trio = Trio::new();
+fn wiped_voter_cannot_bootstrap_again() {
+    let mut trio = TestCluster::new();
     trio.register(0..3);
     trio.disks.insert(2, Disk::default());
     trio.restart(2);
-    assert!(matches!(trio.at(2).found(&founding()), Err(StartError::NotAFounder)));
-    trio.cut.insert(3);
+    assert!(matches!(trio.at(2).bootstrap(&founding()), Err(StartError::NotABootstrapMember)));
+    trio.partitioned.insert(3);
     trio.tick(100);
-    assert!(trio.replicas.values().all(|replica| !replica.leads()));
+    assert!(trio.replicas.values().all(|replica| !replica.is_active_leader()));
 }
 
 /// Both log histories have the same Raft terms. With 1 new entry the restored log is shorter, with 10 it is
 /// longer, and with 40 it has a snapshot.
 #[test]
-fn a_voter_that_has_lost_nothing_does_not_follow_restored_ones() {
+fn intact_voter_rejects_restored_fork() {
     for written_since in [1, 10, 40] {
-        let mut trio = Trio::new();
+        let mut trio = TestCluster::new();
         trio.register(0..2);
         let copies = trio.disks.clone();
         (1..=3).for_each(|id| trio.restart(id));
         trio.register(2..8);
-        trio.cut.insert(3);
+        trio.partitioned.insert(3);
         for id in [1, 2] {
             trio.disks.insert(id, copies[&id].clone());
             trio.restart(id);
@@ -377,22 +385,22 @@ fn a_voter_that_has_lost_nothing_does_not_follow_restored_ones() {
         trio.register(100..100 + written_since);
         let (complete, fork) = (trio.disks[&3].entries.clone(), trio.replicas[&1].state().nodes().len());
         assert_eq!(fork, 2 + usize::from(written_since));
-        trio.cut.clear();
+        trio.partitioned.clear();
         let fatal = trio.fatal();
-        assert!(matches!(fatal, Fatal::Forked { .. }) && fatal.needs_quarantine(), "{fatal}");
+        assert!(matches!(fatal, FatalError::Forked { .. }) && fatal.needs_quarantine(), "{fatal}");
         assert_eq!(trio.disks[&3].entries, complete);
     }
 }
 
 #[test]
-fn the_same_seeds_make_the_same_elections() {
+fn elections_are_deterministic() {
     let run = || {
-        let mut trio = Trio::new();
+        let mut trio = TestCluster::new();
         let mut leaders = Vec::new();
         for _ in 0..4 {
             let leader = trio.leader();
             leaders.push((leader, trio.replicas[&leader].term()));
-            trio.cut = BTreeSet::from([leader]);
+            trio.partitioned = BTreeSet::from([leader]);
         }
         leaders
     };

@@ -42,7 +42,7 @@ impl<B, S: Service<http::Request<B>>> Service<http::Request<B>> for PerUser<S> {
 impl Api {
     /// Records an audit event before a user accesses a task or reads an object's data. Access is denied if
     /// the event can't be recorded.
-    pub(super) async fn note_access(
+    pub(super) async fn audit_access(
         &self,
         object: String,
         reason: &str,

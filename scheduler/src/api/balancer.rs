@@ -1,16 +1,16 @@
 //! The `Balancer` gRPC service: load balancer settings, rebalancing and task usage.
 
-use super::error::{of_refusal, parsed};
+use super::error::{parse_field, refusal_status};
 use super::migrations::{ids_of, render_blocked};
 use super::{Api, WriteOptions};
-use crate::usage::{self, Detail, with_metrics};
-use dray_model::usage::{History, millis};
+use crate::usage::{self, UsageDetail, with_metrics};
+use dray_model::usage::{UsageHistory, millis};
 use dray_model::{NodeName, TaskId, WorkloadName};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
-use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, Trigger};
+use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use scheduler_core::command::PlannedMigration;
-use scheduler_core::load::{Loads, Metrics, NodeLoad};
+use scheduler_core::load::{ClusterLoad, Metrics, NodeLoad};
 use scheduler_core::{Op, Refusal, State};
 use tonic::{Request, Response, Status};
 use wire::balancer_server::Balancer;
@@ -34,7 +34,7 @@ impl Balancer for Api {
             [text]
                 .into_iter()
                 .filter(|text| !text.is_empty())
-                .map(|text| parsed(text, "quietHours"))
+                .map(|text| parse_field(text, "quietHours"))
                 .collect()
         };
         let op = Op::ConfigureBalancer {
@@ -50,13 +50,17 @@ impl Balancer for Api {
         &self,
         request: Request<wire::RebalanceRequest>,
     ) -> Result<Response<wire::RebalanceResponse>, Status> {
-        let wire::RebalanceRequest { moves_max, request_id, validate_only } = request.into_inner();
-        if !(1..=MIGRATIONS_MAX).contains(&moves_max) {
-            return Err(Invalid::field("movesMax", format!("must be between 1 and {MIGRATIONS_MAX}")).into());
+        let wire::RebalanceRequest { max_migrations, request_id, validate_only } = request.into_inner();
+        if !(1..=MIGRATIONS_MAX).contains(&max_migrations) {
+            return Err(ValidationError::field(
+                "movesMax",
+                format!("must be between 1 and {MIGRATIONS_MAX}"),
+            )
+            .into());
         }
-        let trigger = Trigger::User(moves_max);
-        self.cluster.settle().await?;
-        let planned = with_metrics(&self.cluster, Detail::Histories, |state, metrics, now_ms| {
+        let trigger = RebalanceTrigger::User(max_migrations);
+        self.cluster.read_barrier().await?;
+        let planned = with_metrics(&self.cluster, UsageDetail::Histories, |state, metrics, now_ms| {
             let loads = metrics.loads(state, now_ms);
             let plan = balance::balance(state, &loads, now_ms, trigger);
             (render_plan(state, &loads, &plan), plan.migrations)
@@ -75,9 +79,9 @@ impl Balancer for Api {
     ) -> Result<Response<wire::ListTaskUsageResponse>, Status> {
         let wire::ListTaskUsageRequest { workload, node } = request.into_inner();
         let workload: Option<WorkloadName> =
-            (!workload.is_empty()).then(|| parsed(&workload, "workload")).transpose()?;
-        let node: Option<NodeName> = (!node.is_empty()).then(|| parsed(&node, "node")).transpose()?;
-        self.cluster.settle().await?;
+            (!workload.is_empty()).then(|| parse_field(&workload, "workload")).transpose()?;
+        let node: Option<NodeName> = (!node.is_empty()).then(|| parse_field(&node, "node")).transpose()?;
+        self.cluster.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
             let nodes = state.nodes().keys().filter(|name| node.as_ref().is_none_or(|node| node == *name));
             let all =
@@ -87,7 +91,7 @@ impl Balancer for Api {
                 .collect()
         };
         Ok(Response::new(wire::ListTaskUsageResponse {
-            tasks: with_metrics(&self.cluster, Detail::Histories, list).await,
+            tasks: with_metrics(&self.cluster, UsageDetail::Histories, list).await,
         }))
     }
 
@@ -95,19 +99,22 @@ impl Balancer for Api {
         &self,
         request: Request<wire::ExplainRequest>,
     ) -> Result<Response<wire::ExplainResponse>, Status> {
-        let subject = request.into_inner().subject.ok_or_else(|| Invalid::field("subject", "is required"))?;
+        let subject =
+            request.into_inner().subject.ok_or_else(|| ValidationError::field("subject", "is required"))?;
         let loads = usage::loads(&self.cluster).await;
         let explain = |state: &State| {
             let now_ms = self.cluster.handle().now_ms(state);
             Ok::<_, Status>(match subject {
                 Subject::Task(name) => {
-                    let task = parsed(&name, "task")?;
-                    let task = state.task(&task).ok_or_else(|| of_refusal(Refusal::UnknownTask { task }))?;
+                    let task = parse_field(&name, "task")?;
+                    let task =
+                        state.task(&task).ok_or_else(|| refusal_status(Refusal::UnknownTask { task }))?;
                     balance::explain_task(state, &loads, task, now_ms)
                 }
                 Subject::Node(name) => {
-                    let node = parsed(&name, "node")?;
-                    let node = state.node(&node).ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?;
+                    let node = parse_field(&name, "node")?;
+                    let node =
+                        state.node(&node).ok_or_else(|| refusal_status(Refusal::UnknownNode { node }))?;
                     balance::explain_node(state, &loads, node, now_ms)
                 }
             })
@@ -123,7 +130,7 @@ impl Balancer for Api {
 
 /// Renders a balance plan. Leaves `migrations` empty, because migrations get their names only when they are
 /// created.
-fn render_plan(state: &State, loads: &Loads, plan: &BalancePlan) -> wire::RebalanceResponse {
+fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::RebalanceResponse {
     let shares = |load: &NodeLoad| wire::LoadShares {
         cpu_permille: millis(load.cpu_share()),
         memory_permille: millis(load.memory_share()),
@@ -148,7 +155,7 @@ fn render_plan(state: &State, loads: &Loads, plan: &BalancePlan) -> wire::Rebala
     }
 }
 
-fn render_task(state: &State, node: &NodeName, task: &TaskId, history: &History) -> wire::MeasuredTask {
+fn render_task(state: &State, node: &NodeName, task: &TaskId, history: &UsageHistory) -> wire::MeasuredTask {
     wire::MeasuredTask {
         task: task.to_string(),
         node: node.to_string(),

@@ -1,22 +1,22 @@
 //! The `Checkpoints` gRPC service. Checkpoint files are streamed to and from one node in chunks, with
 //! backpressure.
 
-use super::error::{missing, of_refusal, parsed, relayed};
+use super::error::{missing, parse_field, refusal_status, relayed};
 use super::images::receiver;
-use super::stream::{Boxed, relay, until_broken};
+use super::stream::{ResponseStream, forward_until_error, relay};
 use super::tasks::render_task;
-use super::watch::Watched;
-use super::{Api, WriteOptions, gone};
-use dray_model::checkpoint::{Origin, Subject};
+use super::watch::WatchSource;
+use super::{Api, WriteOptions, concurrently_deleted};
+use dray_model::checkpoint::{CheckpointOrigin, CheckpointSubject};
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_model::{Checkpoint, Liveness};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::checkpoints::{chain, restorable};
-use scheduler_core::place::waiting::Reasons;
+use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,12 +26,12 @@ use wire::import_checkpoint_request::Message;
 use wire::watch_response::Object;
 
 /// Maximum size of an imported checkpoint file.
-const FILE_MAX: u64 = 1 << 40;
+const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
 #[tonic::async_trait]
 impl Checkpoints for Api {
-    type WatchStream = Boxed<wire::WatchResponse>;
-    type ExportStream = Boxed<wire::CheckpointChunk>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
+    type ExportStream = ResponseStream<wire::CheckpointChunk>;
 
     async fn create(
         &self,
@@ -39,28 +39,28 @@ impl Checkpoints for Api {
     ) -> Result<Response<wire::Checkpoint>, Status> {
         let request = request.into_inner();
         let op = Op::CreateCheckpoint {
-            task: parsed(&request.task, "task")?,
-            name: given(&request.name, "name")?,
+            task: parse_field(&request.task, "task")?,
+            name: parse_optional(&request.name, "name")?,
             leave_running: request.leave_running,
-            base: given(&request.base, "base")?,
-            origin: Origin::User,
+            base: parse_optional(&request.base, "base")?,
+            origin: CheckpointOrigin::User,
         };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let created = self.write(op, options, created).await?;
-        Ok(Response::new(created.ok_or_else(|| gone("the checkpoint"))?))
+        Ok(Response::new(created.ok_or_else(|| concurrently_deleted("the checkpoint"))?))
     }
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Checkpoint>, Status> {
-        let name = parsed(&request.into_inner().name, "name")?;
+        let name = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| checkpoint_named(state, &name)).await?;
-        Ok(Response::new(found.ok_or_else(|| of_refusal(Refusal::UnknownCheckpoint { name }))?))
+        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownCheckpoint { name }))?))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListCheckpointsResponse>, Status> {
-        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
+        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let shown = state.checkpoints().values().filter(|c| !c.deleted);
             let selected = shown.filter(|c| selector.selects(&c.subject.labels));
@@ -82,7 +82,7 @@ impl Checkpoints for Api {
         request: Request<wire::DeleteCheckpointRequest>,
     ) -> Result<Response<wire::Checkpoint>, Status> {
         let request = request.into_inner();
-        let name: CheckpointName = parsed(&request.name, "name")?;
+        let name: CheckpointName = parse_field(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         // Read the checkpoint first: it can't be read after the deletion.
         let before = self.read(|state| checkpoint_named(state, &name)).await?;
@@ -97,22 +97,23 @@ impl Checkpoints for Api {
         request: Request<wire::RestoreCheckpointRequest>,
     ) -> Result<Response<wire::Task>, Status> {
         let request = request.into_inner();
-        let as_workload: Option<WorkloadName> = given(&request.as_workload, "as_workload")?;
-        let op = Op::RestoreCheckpoint { name: parsed(&request.name, "name")?, as_workload };
+        let as_workload: Option<WorkloadName> = parse_optional(&request.as_workload, "as_workload")?;
+        let op = Op::RestoreCheckpoint { name: parse_field(&request.name, "name")?, as_workload };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let restored = self.write(op, options, restored).await?;
-        Ok(Response::new(restored.ok_or_else(|| gone("the task"))?))
+        Ok(Response::new(restored.ok_or_else(|| concurrently_deleted("the task"))?))
     }
 
     async fn export(
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
-        let name: CheckpointName = parsed(&request.into_inner().name, "name")?;
-        let (node, address, digest) = self.read(|state| sender(state, &name)).await?.map_err(of_refusal)?;
-        self.note_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
+        let name: CheckpointName = parse_field(&request.into_inner().name, "name")?;
+        let (node, address, digest) =
+            self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
+        self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
         let request = wire::FetchCheckpointRequest { name: name.into(), digest };
-        let answer = self.agents.of(&node, address)?.export_checkpoint(request).await;
+        let answer = self.agents.peer_client(&node, address)?.export_checkpoint(request).await;
         let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
@@ -124,10 +125,10 @@ impl Checkpoints for Api {
         let mut file = request.into_inner();
         let first = file.message().await?.ok_or_else(|| missing("name"))?;
         let Some(Message::Name(name)) = &first.message else { return Err(missing("name")) };
-        let name: CheckpointName = parsed(name, "name")?;
-        let (node, address) = self.read(|state| place_for(state, &name)).await??;
-        let (messages, broken) = until_broken(first, file, sized());
-        let answer = self.agents.of(&node, address)?.import_checkpoint(messages).await;
+        let name: CheckpointName = parse_field(name, "name")?;
+        let (node, address) = self.read(|state| import_target(state, &name)).await??;
+        let (messages, broken) = forward_until_error(first, file, size_limit());
+        let answer = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;
         if let Some(status) = broken.take() {
             return Err(status);
         }
@@ -144,32 +145,34 @@ impl Api {
         name: CheckpointName,
         imported: wire::ImportCheckpointResponse,
     ) -> Result<wire::Checkpoint, Status> {
-        let incomplete = |field: &str| Status::from(Invalid::field(field, format!("is missing in the response from {node}")));
-        let subject: Subject = imported.subject.ok_or_else(|| incomplete("subject"))?.try_into()?;
+        let incomplete = |field: &str| {
+            Status::from(ValidationError::field(field, format!("is missing in the response from {node}")))
+        };
+        let subject: CheckpointSubject = imported.subject.ok_or_else(|| incomplete("subject"))?.try_into()?;
         let op = Op::ImportCheckpoint {
             name,
             subject: Box::new(subject),
             file: imported.file.ok_or_else(|| incomplete("file"))?.into(),
-            figures: imported.figures.unwrap_or_default().into(),
+            stats: imported.stats.unwrap_or_default().into(),
             needs: Box::new(imported.capabilities.unwrap_or_default().into()),
             node,
         };
         let options = WriteOptions { request_id: String::new(), validate_only: false };
-        self.write(op, options, created).await?.ok_or_else(|| gone("the checkpoint"))
+        self.write(op, options, created).await?.ok_or_else(|| concurrently_deleted("the checkpoint"))
     }
 }
 
 /// The watch source for checkpoints.
 struct WatchedCheckpoints;
 
-impl Watched for WatchedCheckpoints {
+impl WatchSource for WatchedCheckpoints {
     type Id = CheckpointName;
 
     fn all(&self, state: &State) -> Vec<CheckpointName> {
         state.checkpoints().keys().cloned().collect()
     }
 
-    fn touched(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<CheckpointName> {
+    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<CheckpointName> {
         let touched = changes.iter().filter_map(|change| match change {
             Change::Checkpoint(name) => Some(name.clone()),
             _ => None,
@@ -177,24 +180,29 @@ impl Watched for WatchedCheckpoints {
         touched.collect()
     }
 
-    fn find(&self, state: &State, name: &CheckpointName, _: &mut Reasons<'_>) -> Option<(Object, Labels)> {
+    fn find(
+        &self,
+        state: &State,
+        name: &CheckpointName,
+        _: &mut PendingReasons<'_>,
+    ) -> Option<(Object, Labels)> {
         let found = checkpoint_named(state, name)?;
         let labels = found.subject.as_ref().map(|subject| subject.labels.clone()).unwrap_or_default();
         Some((Object::Checkpoint(found), labels))
     }
 
-    fn absent(&self, name: &CheckpointName) -> Object {
+    fn tombstone(&self, name: &CheckpointName) -> Object {
         Object::Checkpoint(wire::Checkpoint { name: name.to_string(), ..Default::default() })
     }
 }
 
 /// Parses an optional field. An empty string means `None`.
-fn given<T>(text: &str, field: &str) -> Result<Option<T>, Status>
+fn parse_optional<T>(text: &str, field: &str) -> Result<Option<T>, Status>
 where
     T: std::str::FromStr,
     T::Err: std::fmt::Display,
 {
-    if text.is_empty() { Ok(None) } else { parsed(text, field).map(Some) }
+    if text.is_empty() { Ok(None) } else { parse_field(text, field).map(Some) }
 }
 
 /// Returns the checkpoint that a write created.
@@ -206,19 +214,22 @@ fn created(state: &State, reply: Reply) -> Option<wire::Checkpoint> {
 /// Returns the task that is being restored from a checkpoint.
 fn restored(state: &State, reply: Reply) -> Option<wire::Task> {
     let Reply::Task { task } = reply else { return None };
-    state.task(&task).map(|task| render_task(state, task, &mut Reasons::new(state)))
+    state.task(&task).map(|task| render_task(state, task, &mut PendingReasons::new(state)))
 }
 
 /// Chooses the node to export a checkpoint from. Prefers a ready node with the whole checkpoint chain, then
 /// one that has the checkpoint's file and can fetch the rest.
-fn sender(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr, String), Refusal> {
+fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
     let ready = checkpoint.holders.iter().filter_map(|name| state.node(name));
     let ready = ready.filter(|node| node.liveness == Liveness::Ready);
     let lacks = |node: &NodeName| chain(state, checkpoint).filter(|one| !one.holders.contains(node)).count();
-    let nobody = || Refusal::NobodyHas { name: name.clone(), nodes: "the last node with the file just became unavailable".into() };
+    let nobody = || Refusal::CheckpointUnavailable {
+        name: name.clone(),
+        nodes: "the last node with the file just became unavailable".into(),
+    };
     let node = ready.min_by_key(|node| lacks(&node.name)).ok_or_else(nobody)?;
-    Ok((node.name.clone(), node.about.peer_address, digest(checkpoint)))
+    Ok((node.name.clone(), node.info.peer_address, digest(checkpoint)))
 }
 
 fn digest(checkpoint: &Checkpoint) -> String {
@@ -226,24 +237,32 @@ fn digest(checkpoint: &Checkpoint) -> String {
 }
 
 /// Chooses the node that receives an imported checkpoint. Fails if the name already exists.
-fn place_for(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr), Status> {
+fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr), Status> {
     if state.checkpoint(name).is_some() {
-        return Err(of_refusal(Refusal::CheckpointExists { name: name.clone() }));
+        return Err(refusal_status(Refusal::CheckpointExists { name: name.clone() }));
     }
     receiver(state).ok_or_else(|| {
-        with_reason(Code::Unavailable, "NoNode", "no node is ready to import the checkpoint; start a node agent")
+        with_reason(
+            Code::Unavailable,
+            "NoNode",
+            "no node is ready to import the checkpoint; start a node agent",
+        )
     })
 }
 
-/// Returns a stream check that rejects an import larger than `FILE_MAX`.
-fn sized() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Status> + Send {
+/// Returns a stream check that rejects an import larger than `IMPORT_BYTES_MAX`.
+fn size_limit() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Status> + Send {
     let mut total = 0_u64;
     move |message| {
         if let Some(Message::Chunk(chunk)) = &message.message {
             total = total.saturating_add(chunk.len() as u64);
         }
-        if total > FILE_MAX {
-            return Err(Invalid::field("chunk", format!("checkpoint file exceeds {FILE_MAX} bytes")).into());
+        if total > IMPORT_BYTES_MAX {
+            return Err(ValidationError::field(
+                "chunk",
+                format!("checkpoint file exceeds {IMPORT_BYTES_MAX} bytes"),
+            )
+            .into());
         }
         Ok(())
     }
@@ -260,9 +279,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_may_be_left_out_but_not_be_wrong() {
-        assert_eq!(given::<CheckpointName>("", "name").unwrap(), None);
-        assert!(given::<CheckpointName>("redis-0-7", "name").unwrap().is_some());
-        assert!(given::<CheckpointName>("../x", "name").is_err());
+    fn optional_name_must_be_empty_or_valid() {
+        assert_eq!(parse_optional::<CheckpointName>("", "name").unwrap(), None);
+        assert!(parse_optional::<CheckpointName>("redis-0-7", "name").unwrap().is_some());
+        assert!(parse_optional::<CheckpointName>("../x", "name").is_err());
     }
 }

@@ -1,12 +1,12 @@
 //! The `Cluster` gRPC service: status, bootstrap, resume and events.
 
-use super::stream::Boxed;
-use super::watch::Watched;
+use super::stream::ResponseStream;
+use super::watch::WatchSource;
 use super::{Api, WriteOptions};
 use crate::bootstrap;
 use dray_model::spec::Labels;
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::Reasons;
+use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, State};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
@@ -15,7 +15,7 @@ use wire::watch_response::Object;
 
 #[tonic::async_trait]
 impl Cluster for Api {
-    type WatchEventsStream = Boxed<wire::WatchResponse>;
+    type WatchEventsStream = ResponseStream<wire::WatchResponse>;
 
     /// Returns the cluster status. Works without a leader, which is when users need the status most.
     async fn status(
@@ -28,7 +28,7 @@ impl Cluster for Api {
             index: state.applied(),
             schedulers,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            level: state.level().number(),
+            cluster_version: state.cluster_version().number(),
             cluster_id: state.identity().cluster().map(|id| id.to_string()).unwrap_or_default(),
             generation: state.identity().generation(),
             hold: state.identity().hold().map(|hold| wire::ClusterHold {
@@ -78,16 +78,16 @@ impl Cluster for Api {
 /// The watch source for events. An event's ID is its sequence number among all events ever recorded.
 struct WatchedEvents;
 
-impl Watched for WatchedEvents {
+impl WatchSource for WatchedEvents {
     type Id = u64;
 
-    const CHANGES: bool = false;
+    const MUTABLE: bool = false;
 
     fn all(&self, state: &State) -> Vec<u64> {
         state.events().positions().collect()
     }
 
-    fn touched(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<u64> {
+    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<u64> {
         let touched = changes.iter().filter_map(|change| match change {
             Change::Event(position) => Some(*position),
             _ => None,
@@ -95,12 +95,12 @@ impl Watched for WatchedEvents {
         touched.collect()
     }
 
-    fn find(&self, state: &State, position: &u64, _: &mut Reasons<'_>) -> Option<(Object, Labels)> {
+    fn find(&self, state: &State, position: &u64, _: &mut PendingReasons<'_>) -> Option<(Object, Labels)> {
         let found = state.events().get(*position)?;
         Some((Object::Event(found.clone().into()), Labels::new()))
     }
 
-    fn absent(&self, _: &u64) -> Object {
+    fn tombstone(&self, _: &u64) -> Object {
         Object::Event(wire::Event::default())
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Api;
 use super::error::missing;
-use super::stream::{Boxed, joined};
+use super::stream::{ResponseStream, prepend};
 use dray_model::{Task, TaskPhase};
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
@@ -19,10 +19,10 @@ const STATS_NODES_MAX: usize = 256;
 
 #[tonic::async_trait]
 impl Containers for Api {
-    type AttachStream = Boxed<wire::AttachResponse>;
-    type CopyOutStream = Boxed<wire::CopyResponse>;
-    type CopyInStream = Boxed<wire::CopyResponse>;
-    type DiffStream = Boxed<wire::FileChange>;
+    type AttachStream = ResponseStream<wire::AttachResponse>;
+    type CopyOutStream = ResponseStream<wire::CopyResponse>;
+    type CopyInStream = ResponseStream<wire::CopyResponse>;
+    type DiffStream = ResponseStream<wire::FileChange>;
 
     async fn attach(
         &self,
@@ -33,8 +33,8 @@ impl Containers for Api {
         let Some(wire::attach_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let line = self.enter(&start.task, "Attach", "to stdin and stdout".into()).await?;
-        line.relay(line.containers().attach(joined(first, input)).await)
+        let agent = self.connect_audited(&start.task, "Attach", "to stdin and stdout".into()).await?;
+        agent.relay(agent.containers().attach(prepend(first, input)).await)
     }
 
     async fn copy_out(
@@ -42,8 +42,8 @@ impl Containers for Api {
         request: Request<wire::CopyOutRequest>,
     ) -> Result<Response<Self::CopyOutStream>, Status> {
         let wire::CopyOutRequest { container, path, .. } = request.get_ref();
-        let line = self.enter(task_of(container.as_ref())?, "CopyOut", path.clone()).await?;
-        line.relay(line.containers().copy_out(request.into_inner()).await)
+        let agent = self.connect_audited(task_of(container.as_ref())?, "CopyOut", path.clone()).await?;
+        agent.relay(agent.containers().copy_out(request.into_inner()).await)
     }
 
     async fn copy_in(
@@ -55,13 +55,14 @@ impl Containers for Api {
         let Some(wire::copy_in_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let line = self.enter(task_of(start.container.as_ref())?, "CopyIn", start.path.clone()).await?;
-        line.relay(line.containers().copy_in(joined(first, input)).await)
+        let agent =
+            self.connect_audited(task_of(start.container.as_ref())?, "CopyIn", start.path.clone()).await?;
+        agent.relay(agent.containers().copy_in(prepend(first, input)).await)
     }
 
     async fn top(&self, request: Request<wire::ContainerRef>) -> Result<Response<wire::TopResponse>, Status> {
-        let line = self.line_to(&request.get_ref().task).await?;
-        line.answer(line.containers().top(request.into_inner()).await).map(Response::new)
+        let agent = self.connect_to_task(&request.get_ref().task).await?;
+        agent.unwrap_response(agent.containers().top(request.into_inner()).await).map(Response::new)
     }
 
     async fn stats(
@@ -69,10 +70,10 @@ impl Containers for Api {
         request: Request<wire::StatsRequest>,
     ) -> Result<Response<wire::StatsResponse>, Status> {
         let by_node = self.read(|state| running_by_node(state, &request.get_ref().names)).await??;
-        let mut answers =
+        let mut responses =
             stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);
         let mut all = wire::StatsResponse::default();
-        while let Some(answer) = answers.next().await {
+        while let Some(answer) = responses.next().await {
             match answer {
                 Ok(answer) => all.containers.extend(answer.containers),
                 Err(status) => all.warnings.push(status.message().to_owned()),
@@ -83,26 +84,31 @@ impl Containers for Api {
     }
 
     async fn diff(&self, request: Request<wire::ContainerRef>) -> Result<Response<Self::DiffStream>, Status> {
-        let line = self.line_to(&request.get_ref().task).await?;
-        line.relay(line.containers().diff(request.into_inner()).await)
+        let agent = self.connect_to_task(&request.get_ref().task).await?;
+        agent.relay(agent.containers().diff(request.into_inner()).await)
     }
 
     async fn commit(&self, request: Request<wire::CommitRequest>) -> Result<Response<wire::Image>, Status> {
         let wire::CommitRequest { container, reference, .. } = request.get_ref();
-        let line =
-            self.enter(task_of(container.as_ref())?, "Commit", format!("to image {reference}")).await?;
-        let image = line.answer(line.containers().commit(request.get_ref().clone()).await)?;
-        self.announce_as(&request.get_ref().reference, line.node, image).await.map(Response::new)
+        let agent = self
+            .connect_audited(task_of(container.as_ref())?, "Commit", format!("to image {reference}"))
+            .await?;
+        let image = agent.unwrap_response(agent.containers().commit(request.get_ref().clone()).await)?;
+        self.announce_as(&request.get_ref().reference, agent.node, image).await.map(Response::new)
     }
 }
 
 impl Api {
     /// Fetches statistics for the named tasks, which must all run on one node.
     async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
-        let line = self.line_to(names.first().ok_or_else(|| missing("names"))?).await?;
+        let agent = self.connect_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
         let answer =
-            tokio::time::timeout(STATS_TIMEOUT, line.containers().stats(wire::StatsRequest { names })).await;
-        line.answer(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out fetching container statistics"))))
+            tokio::time::timeout(STATS_TIMEOUT, agent.containers().stats(wire::StatsRequest { names })).await;
+        agent.unwrap_response(
+            answer.unwrap_or_else(|_| {
+                Err(Status::deadline_exceeded("timed out fetching container statistics"))
+            }),
+        )
     }
 }
 

@@ -1,12 +1,12 @@
 //! The `Images` gRPC service. An imported archive is streamed to one node, and the image is then recorded in
 //! the Raft log.
 
-use super::error::{missing, of_refusal, relayed};
+use super::error::{missing, refusal_status, relayed};
 use super::{Api, WriteOptions, stream};
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
-use dray_model::image::{PullPolicy, normalised};
+use dray_model::image::{PullPolicy, normalized};
 use dray_model::spec::Template;
 use dray_model::{Liveness, Node};
 use dray_proto::status::with_reason;
@@ -31,7 +31,7 @@ pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
 
 #[tonic::async_trait]
 impl Images for Api {
-    type ExportStream = stream::Boxed<wire::ImageChunk>;
+    type ExportStream = stream::ResponseStream<wire::ImageChunk>;
 
     async fn import(
         &self,
@@ -42,17 +42,21 @@ impl Images for Api {
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
         let receiver = self.read(receiver).await?;
         let (node, address) = receiver.ok_or_else(|| {
-            with_reason(Code::Unavailable, "NoNode", "no node is ready to import the image; start a node agent")
+            with_reason(
+                Code::Unavailable,
+                "NoNode",
+                "no node is ready to import the image; start a node agent",
+            )
         })?;
-        let (messages, broken) = stream::until_broken(first, archive, |_| Ok(()));
-        let answer = self.agents.of(&node, address)?.import_image(messages).await;
+        let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
+        let answer = self.agents.peer_client(&node, address)?.import_image(messages).await;
         if let Some(status) = broken.take() {
             return Err(status);
         }
         let answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        self.read(|state| check_names(state, &start, &answer.images))
-            .await?
-            .map_err(|problem| Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}")))?;
+        self.read(|state| check_names(state, &start, &answer.images)).await?.map_err(|problem| {
+            Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))
+        })?;
         let mut images = Vec::new();
         for image in answer.images {
             images.push(self.announce(node.clone(), image).await?);
@@ -74,8 +78,8 @@ impl Images for Api {
     async fn tag(&self, request: Request<wire::CopyImageRequest>) -> Result<Response<wire::Image>, Status> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().source).await?;
         let answer =
-            agent.tag(wire::Image { reference: normalised(&request.get_ref().target), ..image }).await;
-        let tagged = answer.map_err(|status| unable(&status, &node))?.into_inner();
+            agent.tag(wire::Image { reference: normalized(&request.get_ref().target), ..image }).await;
+        let tagged = answer.map_err(|status| agent_error(&status, &node))?.into_inner();
         self.announce_as(&request.get_ref().target, node, tagged).await.map(Response::new)
     }
 
@@ -84,7 +88,9 @@ impl Images for Api {
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::ImageDocuments>, Status> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        Ok(Response::new(agent.inspect(image).await.map_err(|status| unable(&status, &node))?.into_inner()))
+        Ok(Response::new(
+            agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?.into_inner(),
+        ))
     }
 
     async fn export(
@@ -92,7 +98,7 @@ impl Images for Api {
         request: Request<wire::GetRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        let chunks = agent.export(image).await.map_err(|status| unable(&status, &node))?.into_inner();
+        let chunks = agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         Ok(Response::new(stream::relay(chunks, node.to_string())))
     }
 
@@ -101,7 +107,7 @@ impl Images for Api {
         request: Request<wire::DeleteImageRequest>,
     ) -> Result<Response<wire::Image>, Status> {
         let request = request.into_inner();
-        let reference = normalised(&request.reference);
+        let reference = normalized(&request.reference);
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         // Read the image first: it can't be read after the deletion.
         let before = self.read(|state| state.images().get(&reference).cloned()).await?;
@@ -121,9 +127,9 @@ impl Api {
 
     /// Looks up an image and the ready nodes that hold the image. Fails if there is no such node.
     pub(super) async fn holders(&self, reference: &str) -> Result<(wire::Image, Vec<ImageAgent>), Status> {
-        let reference = normalised(reference);
+        let reference = normalized(reference);
         let find = |state: &State| {
-            let unknown = || of_refusal(Refusal::UnknownImage { reference: reference.clone() });
+            let unknown = || refusal_status(Refusal::UnknownImage { reference: reference.clone() });
             let image = state.image(&reference).ok_or_else(unknown)?;
             let holders = image.holders.iter().filter_map(|name| state.node(name));
             let agents = self.image_agents(holders.filter(|node| node.liveness == Liveness::Ready))?;
@@ -145,7 +151,7 @@ impl Api {
         nodes: impl IntoIterator<Item = &'a Node>,
     ) -> Result<Vec<ImageAgent>, Status> {
         let agent = |node: &Node| {
-            Ok((node.name.clone(), self.agents.images_of(&node.name, node.about.peer_address)?))
+            Ok((node.name.clone(), self.agents.images_client(&node.name, node.info.peer_address)?))
         };
         nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
     }
@@ -158,7 +164,7 @@ impl Api {
         node: NodeName,
         image: wire::Image,
     ) -> Result<wire::Image, Status> {
-        if image.reference != normalised(wanted) {
+        if image.reference != normalized(wanted) {
             return Err(Status::internal(format!(
                 "{node} returned image {:?} instead of {wanted}",
                 image.reference
@@ -186,15 +192,15 @@ impl Api {
 
 /// Rejects image names that the user didn't request. Otherwise the node that reads an archive could overwrite
 /// arbitrary images.
-fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
+fn check_names(state: &State, start: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
     }
     let names =
-        if asked.reference.is_empty() { &asked.names[..] } else { std::slice::from_ref(&asked.reference) };
+        if start.reference.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.reference) };
     let is_allowed = |image: &&wire::Image| match names {
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
-        names => names.iter().any(|name| normalised(name) == image.reference),
+        names => names.iter().any(|name| normalized(name) == image.reference),
     };
     match images.iter().find(|image| !is_allowed(image)) {
         Some(other) => {
@@ -205,9 +211,11 @@ fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image])
 }
 
 /// Relays an agent's error, turning `Unimplemented` into advice to upgrade the agent.
-pub(super) fn unable(status: &Status, node: &NodeName) -> Status {
+pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
     let old = || {
-        Status::failed_precondition(format!("the agent on {node} does not support this operation; upgrade Dray on that node"))
+        Status::failed_precondition(format!(
+            "the agent on {node} does not support this operation; upgrade Dray on that node"
+        ))
     };
     if status.code() == Code::Unimplemented { old() } else { relayed(status, node.as_str()) }
 }
@@ -234,7 +242,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
 
 /// Returns the best node to receive a new image.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
-    receivers(state).first().map(|node| (node.name.clone(), node.about.peer_address))
+    receivers(state).first().map(|node| (node.name.clone(), node.info.peer_address))
 }
 
 /// Returns the ready nodes, sorted by free memory, descending. Cordoned nodes may have a full disk and sort
@@ -243,7 +251,7 @@ pub(super) fn receivers(state: &State) -> Vec<&Node> {
     let mut ready: Vec<&Node> =
         state.nodes().values().filter(|node| node.liveness == Liveness::Ready).collect();
     ready.sort_by_cached_key(|node| {
-        (node.about.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
+        (node.info.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
     });
     ready
 }

@@ -1,20 +1,20 @@
 //! The `Migrations` gRPC service.
 
-use super::error::{of_refusal, parsed};
-use super::stream::Boxed;
-use super::watch::Watched;
+use super::error::{parse_field, refusal_status};
+use super::stream::ResponseStream;
+use super::watch::WatchSource;
 use super::workloads::labels_of;
-use super::{Api, WriteOptions, gone};
-use crate::transfers::{Board, Transfers};
+use super::{Api, WriteOptions, concurrently_deleted};
+use crate::transfers::{ProgressByMigration, ProgressTracker};
 use crate::usage;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::selector::Selector;
 use dray_model::spec::{Labels, MigrationOverrides};
 use dray_proto::convert::overrides_from_wire;
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::Reasons;
-use scheduler_core::place::{Room, choose};
-use scheduler_core::{Blocked, Change, Op, Refusal, Reply, State};
+use scheduler_core::place::waiting::PendingReasons;
+use scheduler_core::place::{ClusterSnapshot, choose_targets};
+use scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
@@ -23,17 +23,17 @@ use wire::watch_response::Object;
 
 #[tonic::async_trait]
 impl Migrations for Api {
-    type WatchStream = Boxed<wire::WatchResponse>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
 
     async fn create(
         &self,
         request: Request<wire::CreateMigrationRequest>,
     ) -> Result<Response<wire::Migration>, Status> {
         let request = request.into_inner();
-        let asked = Asked::parse(&[request.task], &request.target, request.policy)?;
+        let params = CreateMigrationParams::parse(&[request.task], &request.target, request.policy)?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let created = self.begin(asked, options, |state, ids| self.rendered(state, ids)).await?;
-        Ok(Response::new(created.into_iter().next().ok_or_else(|| gone("the migration"))?))
+        let created = self.create_migrations(params, options, |state, ids| self.rendered(state, ids)).await?;
+        Ok(Response::new(created.into_iter().next().ok_or_else(|| concurrently_deleted("the migration"))?))
     }
 
     async fn create_group(
@@ -41,9 +41,9 @@ impl Migrations for Api {
         request: Request<wire::CreateMigrationGroupRequest>,
     ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
         let request = request.into_inner();
-        let asked = Asked::parse(&request.tasks, &request.target, request.policy)?;
+        let params = CreateMigrationParams::parse(&request.tasks, &request.target, request.policy)?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let created = self.begin(asked, options, |state, ids| wire::ListMigrationsResponse {
+        let created = self.create_migrations(params, options, |state, ids| wire::ListMigrationsResponse {
             migrations: self.rendered(state, ids),
             index: state.applied(),
         });
@@ -54,20 +54,20 @@ impl Migrations for Api {
         &self,
         request: Request<wire::CreateMigrationRequest>,
     ) -> Result<Response<wire::PreflightMigrationResponse>, Status> {
-        self.preflight_of(request.into_inner()).await.map(Response::new)
+        self.run_preflight(request.into_inner()).await.map(Response::new)
     }
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Migration>, Status> {
-        let id = parsed(&request.into_inner().name, "name")?;
+        let id = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| state.migration(id).map(|m| self.transfers.render(m))).await?;
-        Ok(Response::new(found.ok_or_else(|| of_refusal(Refusal::UnknownMigration { id }))?))
+        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownMigration { id }))?))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
-        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
+        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let labels = |m: &dray_model::Migration| labels_of(state, &m.task.workload);
             let selected = state.migrations().values().filter(|m| selector.selects(&labels(m)));
@@ -89,28 +89,32 @@ impl Migrations for Api {
         request: Request<wire::CancelMigrationRequest>,
     ) -> Result<Response<wire::Migration>, Status> {
         let request = request.into_inner();
-        let id: MigrationId = parsed(&request.name, "name")?;
+        let id: MigrationId = parse_field(&request.name, "name")?;
         let op = Op::AbortMigration { id, failure: "cancelled by the user".into() };
         let options = WriteOptions { request_id: request.request_id, validate_only: false };
         let aborted =
             self.write(op, options, |state, _| state.migration(id).map(|m| self.transfers.render(m)));
-        Ok(Response::new(aborted.await?.ok_or_else(|| gone("the migration"))?))
+        Ok(Response::new(aborted.await?.ok_or_else(|| concurrently_deleted("the migration"))?))
     }
 }
 
 /// A parsed request to migrate one or more tasks.
-struct Asked {
+struct CreateMigrationParams {
     tasks: BTreeSet<TaskId>,
     target: Option<NodeName>,
     overrides: MigrationOverrides,
 }
 
-impl Asked {
-    fn parse(tasks: &[String], target: &str, policy: Option<wire::MigrationPolicy>) -> Result<Asked, Status> {
+impl CreateMigrationParams {
+    fn parse(
+        tasks: &[String],
+        target: &str,
+        policy: Option<wire::MigrationPolicy>,
+    ) -> Result<CreateMigrationParams, Status> {
         let target = Some(target).filter(|target| !target.is_empty());
-        Ok(Asked {
-            tasks: tasks.iter().map(|task| parsed(task, "task")).collect::<Result<_, _>>()?,
-            target: target.map(|target| parsed(target, "target")).transpose()?,
+        Ok(CreateMigrationParams {
+            tasks: tasks.iter().map(|task| parse_field(task, "task")).collect::<Result<_, _>>()?,
+            target: target.map(|target| parse_field(target, "target")).transpose()?,
             overrides: overrides_from_wire(policy.unwrap_or_default(), "policy.")?,
         })
     }
@@ -118,23 +122,23 @@ impl Asked {
 
 /// Maximum number of attempts to choose target nodes. A chosen node may fill up or become unschedulable
 /// before the request is applied.
-const CHOICES: usize = 3;
+const TARGET_SELECTION_ATTEMPTS_MAX: usize = 3;
 
 impl Api {
     /// Creates the requested migrations, choosing target nodes if the user gave none.
-    async fn begin<T>(
+    async fn create_migrations<T>(
         &self,
-        asked: Asked,
+        params: CreateMigrationParams,
         options: WriteOptions,
         read: impl Fn(&State, &[MigrationId]) -> T,
     ) -> Result<T, Status> {
-        let mut chosen = self.choose(&asked).await?;
-        let mut choices = 1;
+        let mut chosen = self.choose_targets(&params).await?;
+        let mut attempts = 1;
         loop {
             let op = Op::CreateMigration {
-                tasks: asked.tasks.clone(),
-                target: asked.target.clone(),
-                overrides: Box::new(asked.overrides.clone()),
+                tasks: params.tasks.clone(),
+                target: params.target.clone(),
+                overrides: Box::new(params.overrides.clone()),
                 reason: "user".into(),
                 chosen: chosen.clone(),
             };
@@ -145,22 +149,29 @@ impl Api {
                 Err(refused) if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) => refused,
                 done => return done,
             };
-            let again = self.choose(&asked).await?;
-            if choices == CHOICES || again == chosen {
+            let again = self.choose_targets(&params).await?;
+            if attempts == TARGET_SELECTION_ATTEMPTS_MAX || again == chosen {
                 return Err(refused);
             }
-            (chosen, choices) = (again, choices + 1);
+            (chosen, attempts) = (again, attempts + 1);
         }
     }
 
     /// Chooses the best target node for each task. Returns `None` if the user specified a target.
-    async fn choose(&self, asked: &Asked) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
-        match asked.target {
+    async fn choose_targets(
+        &self,
+        params: &CreateMigrationParams,
+    ) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
+        match params.target {
             Some(_) => Ok(None),
             None => {
                 let loads = usage::loads(&self.cluster).await;
                 self.read(|state| {
-                    Some(choose(Room::with_loads(state, &loads), &asked.tasks, &asked.overrides))
+                    Some(choose_targets(
+                        ClusterSnapshot::with_loads(state, &loads),
+                        &params.tasks,
+                        &params.overrides,
+                    ))
                 })
                 .await
             }
@@ -175,44 +186,44 @@ impl Api {
 
 /// The watch source for migrations, including transfer progress, which is not replicated through Raft.
 struct WatchedMigrations {
-    transfers: Transfers,
-    news: watch::Receiver<Board>,
+    transfers: ProgressTracker,
+    progress: watch::Receiver<ProgressByMigration>,
 }
 
 impl WatchedMigrations {
-    fn new(transfers: Transfers) -> WatchedMigrations {
-        WatchedMigrations { news: transfers.subscribe(), transfers }
+    fn new(transfers: ProgressTracker) -> WatchedMigrations {
+        WatchedMigrations { progress: transfers.subscribe(), transfers }
     }
 }
 
-impl Watched for WatchedMigrations {
+impl WatchSource for WatchedMigrations {
     type Id = MigrationId;
 
     fn all(&self, state: &State) -> Vec<MigrationId> {
         state.migrations().keys().copied().collect()
     }
 
-    fn touched(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<MigrationId> {
+    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<MigrationId> {
         let recorded = changes.iter().filter_map(|change| match change {
             Change::Migration(id) => Some(*id),
             _ => None,
         });
-        recorded.chain(self.transfers.open()).collect()
+        recorded.chain(self.transfers.active_ids()).collect()
     }
 
-    async fn stirred(&mut self) {
+    async fn external_change(&mut self) {
         // An error means that the sender is gone and no more progress will arrive.
-        if self.news.changed().await.is_err() {
+        if self.progress.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    fn find(&self, state: &State, id: &MigrationId, _: &mut Reasons<'_>) -> Option<(Object, Labels)> {
+    fn find(&self, state: &State, id: &MigrationId, _: &mut PendingReasons<'_>) -> Option<(Object, Labels)> {
         let found = state.migration(*id)?;
         Some((Object::Migration(self.transfers.render(found)), labels_of(state, &found.task.workload)))
     }
 
-    fn absent(&self, id: &MigrationId) -> Object {
+    fn tombstone(&self, id: &MigrationId) -> Object {
         Object::Migration(wire::Migration { name: id.to_string(), ..Default::default() })
     }
 }
@@ -224,6 +235,6 @@ pub(super) fn ids_of(reply: Reply) -> Vec<MigrationId> {
 }
 
 /// Renders a task that can't be migrated, with the reason.
-pub(super) fn render_blocked(blocked: Blocked) -> wire::Blocked {
-    wire::Blocked { task: blocked.task.into(), reason: blocked.reason }
+pub(super) fn render_blocked(blocked: BlockedTask) -> wire::BlockedTask {
+    wire::BlockedTask { task: blocked.task.into(), reason: blocked.reason }
 }

@@ -1,20 +1,20 @@
 //! The `Nodes` gRPC service.
 
-use super::error::{of_refusal, parsed, relayed};
+use super::error::{parse_field, refusal_status, relayed};
 use super::migrations::render_blocked;
-use super::stream::Boxed;
-use super::watch::Watched;
-use super::{Api, WriteOptions, gone};
-use crate::usage::{self, Detail, with_metrics};
+use super::stream::ResponseStream;
+use super::watch::WatchSource;
+use super::{Api, WriteOptions, concurrently_deleted};
+use crate::usage::{self, UsageDetail, with_metrics};
 use dray_model::Node;
 use dray_model::ids::NodeName;
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_model::validate::{is_label_key, label_violations};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::Reasons;
-use scheduler_core::place::{DrainPlan, Room, plan_drain};
+use scheduler_core::place::waiting::PendingReasons;
+use scheduler_core::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use scheduler_core::{Change, Op, Refusal, State};
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Request, Response, Status};
@@ -23,12 +23,12 @@ use wire::watch_response::Object;
 
 #[tonic::async_trait]
 impl Nodes for Api {
-    type WatchStream = Boxed<wire::WatchResponse>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Node>, Status> {
-        let node = parsed(&request.into_inner().name, "name")?;
+        let node = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| node_named(state, &node)).await?;
-        let mut found = found.ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?;
+        let mut found = found.ok_or_else(|| refusal_status(Refusal::UnknownNode { node }))?;
         self.add_usage(std::slice::from_mut(&mut found)).await;
         Ok(Response::new(found))
     }
@@ -37,9 +37,9 @@ impl Nodes for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
-        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
+        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
-            let selected = state.nodes().values().filter(|node| selector.selects(&node.about.labels));
+            let selected = state.nodes().values().filter(|node| selector.selects(&node.info.labels));
             let nodes = selected.map(|node| render_node(state, node)).collect();
             wire::ListNodesResponse { nodes, index: state.applied() }
         });
@@ -70,7 +70,7 @@ impl Nodes for Api {
         let named = remove.iter().map(|key| (key.clone(), String::new())).chain(set.clone());
         let violations = label_violations(&named.collect());
         if !violations.is_empty() {
-            return Err(Invalid { violations }.into());
+            return Err(ValidationError { violations }.into());
         }
         let set = set.into_iter().map(|(key, value)| (key, Some(value)));
         let changes = remove.into_iter().map(|key| (key, None)).chain(set).collect();
@@ -80,7 +80,7 @@ impl Nodes for Api {
     async fn taint(&self, request: Request<wire::TaintNodeRequest>) -> Result<Response<wire::Node>, Status> {
         let wire::TaintNodeRequest { node, add, remove } = request.into_inner();
         if let Some(bad) = add.iter().find(|taint| !is_label_key(taint)) {
-            return Err(Invalid::field(
+            return Err(ValidationError::field(
                 "taints",
                 format!("invalid taint {bad:?}: must be a plain name such as `gpu`, without value or effect"),
             )
@@ -95,7 +95,7 @@ impl Nodes for Api {
         request: Request<wire::DeleteNodeRequest>,
     ) -> Result<Response<wire::Node>, Status> {
         let wire::DeleteNodeRequest { name, force, request_id, validate_only } = request.into_inner();
-        let node: NodeName = parsed(&name, "name")?;
+        let node: NodeName = parse_field(&name, "name")?;
         let options = WriteOptions { request_id, validate_only };
         // Read the node first: the write may remove it immediately.
         let before = self.read(|state| node_named(state, &node)).await?;
@@ -110,16 +110,17 @@ impl Nodes for Api {
         request: Request<wire::NodeRequest>,
     ) -> Result<Response<wire::DrainResponse>, Status> {
         let request = request.into_inner();
-        let name: NodeName = parsed(&request.name, "name")?;
+        let name: NodeName = parse_field(&request.name, "name")?;
         let op = Op::Drain { node: name.clone() };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        self.cluster.settle().await?;
+        self.cluster.read_barrier().await?;
         let loads = usage::loads(&self.cluster).await;
         let drain = self.write(op, options, |state, _| {
-            let DrainPlan { moving, blocked } = plan_drain(Room::with_loads(state, &loads), &name);
+            let DrainPlan { leaving, blocked } =
+                plan_drain(ClusterSnapshot::with_loads(state, &loads), &name);
             wire::DrainResponse {
                 node: node_named(state, &name),
-                moving: moving.into_iter().map(String::from).collect(),
+                migrating: leaving.into_iter().map(String::from).collect(),
                 blocked: blocked.into_iter().map(render_blocked).collect(),
             }
         });
@@ -130,10 +131,10 @@ impl Nodes for Api {
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::ConnectionsResponse>, Status> {
-        let node: NodeName = parsed(&request.into_inner().name, "name")?;
-        let address = self.read(|state| state.node(&node).map(|found| found.about.peer_address)).await?;
-        let address = address.ok_or_else(|| of_refusal(Refusal::UnknownNode { node: node.clone() }))?;
-        let answer = self.agents.of(&node, address)?.connections(wire::ConnectionsRequest {}).await;
+        let node: NodeName = parse_field(&request.into_inner().name, "name")?;
+        let address = self.read(|state| state.node(&node).map(|found| found.info.peer_address)).await?;
+        let address = address.ok_or_else(|| refusal_status(Refusal::UnknownNode { node: node.clone() }))?;
+        let answer = self.agents.peer_client(&node, address)?.connections(wire::ConnectionsRequest {}).await;
         let mut answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         let names = self.read(|state| {
             let tasks = state.tasks().values();
@@ -151,7 +152,7 @@ impl Nodes for Api {
 
 impl Api {
     async fn add_usage(&self, nodes: &mut [wire::Node]) {
-        let added = with_metrics(&self.cluster, Detail::Totals, |_, metrics, now_ms| {
+        let added = with_metrics(&self.cluster, UsageDetail::Totals, |_, metrics, now_ms| {
             for node in nodes {
                 let total = node.name.parse().ok().and_then(|name| metrics.total(&name, now_ms));
                 node.measured = total.map(|total| wire::Quantities {
@@ -169,24 +170,24 @@ impl Api {
         request: wire::NodeRequest,
         op: impl FnOnce(NodeName) -> Op,
     ) -> Result<Response<wire::Node>, Status> {
-        let name: NodeName = parsed(&request.name, "name")?;
+        let name: NodeName = parse_field(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let node = self.write(op(name.clone()), options, |state, _| node_named(state, &name)).await?;
-        Ok(Response::new(node.ok_or_else(|| gone(name.as_str()))?))
+        Ok(Response::new(node.ok_or_else(|| concurrently_deleted(name.as_str()))?))
     }
 }
 
 /// The watch source for nodes, including the resources that tasks and migrations reserve on them.
 struct WatchedNodes;
 
-impl Watched for WatchedNodes {
+impl WatchSource for WatchedNodes {
     type Id = NodeName;
 
     fn all(&self, state: &State) -> Vec<NodeName> {
         state.nodes().keys().cloned().collect()
     }
 
-    fn touched(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<NodeName> {
+    fn affected(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<NodeName> {
         let changed = changes.iter().filter_map(|change| match change {
             Change::Node(name) => Some(name.clone()),
             _ => None,
@@ -198,12 +199,12 @@ impl Watched for WatchedNodes {
         touched
     }
 
-    fn find(&self, state: &State, name: &NodeName, _: &mut Reasons<'_>) -> Option<(Object, Labels)> {
+    fn find(&self, state: &State, name: &NodeName, _: &mut PendingReasons<'_>) -> Option<(Object, Labels)> {
         let found = state.node(name)?;
-        Some((Object::Node(render_node(state, found)), found.about.labels.clone()))
+        Some((Object::Node(render_node(state, found)), found.info.labels.clone()))
     }
 
-    fn absent(&self, name: &NodeName) -> Object {
+    fn tombstone(&self, name: &NodeName) -> Object {
         Object::Node(wire::Node { name: name.to_string(), ..Default::default() })
     }
 }
@@ -212,7 +213,7 @@ impl Watched for WatchedNodes {
 pub(super) fn render_node(state: &State, node: &Node) -> wire::Node {
     let usage = state.usage(&node.name);
     wire::Node {
-        used: Some(usage.taken.amounts.into()),
+        used: Some(usage.reserved.amounts.into()),
         counted_reserved: usage.counted.clone(),
         tasks: u32::try_from(usage.tasks.len()).unwrap_or(u32::MAX),
         ..node.clone().into()

@@ -6,7 +6,7 @@ use dray_model::Liveness;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Protocol, Template};
 use dray_model::validate::Violation;
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1::{ListeningPortsRequest, ListeningPortsResponse};
 use futures::future::join_all;
 use scheduler_core::State;
@@ -31,23 +31,23 @@ impl Api {
             return Ok(None);
         }
         let nodes = self.cluster.handle().view(ready_nodes);
-        let answers =
+        let responses =
             join_all(nodes.iter().map(|(node, address)| self.listening_ports(node, *address))).await;
-        let answers = || nodes.iter().map(|(node, _)| node).zip(&answers);
+        let responses = || nodes.iter().map(|(node, _)| node).zip(&responses);
         let conflict = |(field, protocol, port): (String, Protocol, u16)| {
             let listens = |ports: &ListeningPortsResponse| match protocol {
                 Protocol::Tcp => ports.tcp.contains(&port.into()),
                 Protocol::Udp => ports.udp.contains(&port.into()),
             };
-            let (node, _) = answers().find(|(_, ports)| ports.as_ref().is_some_and(listens))?;
+            let (node, _) = responses().find(|(_, ports)| ports.as_ref().is_some_and(listens))?;
             let problem = format!("port {port} is already in use on {node}; choose another port");
             Some(Violation { field: format!("{field}.publish"), problem })
         };
         let violations: Vec<Violation> = new.into_iter().filter_map(conflict).collect();
         if !violations.is_empty() {
-            return Err(Invalid { violations }.into());
+            return Err(ValidationError { violations }.into());
         }
-        let mut silent = answers().filter(|(_, ports)| ports.is_none()).map(|(node, _)| node);
+        let mut silent = responses().filter(|(_, ports)| ports.is_none()).map(|(node, _)| node);
         Ok(silent.next().map(|node| {
             let count = 1 + silent.count();
             format!("published ports were not checked for conflicts on {count} node(s) that did not respond, including {node}")
@@ -55,7 +55,7 @@ impl Api {
     }
 
     async fn listening_ports(&self, node: &NodeName, address: SocketAddr) -> Option<ListeningPortsResponse> {
-        let mut agent = self.agents.of(node, address).ok()?;
+        let mut agent = self.agents.peer_client(node, address).ok()?;
         let answer = timeout(LISTENING_PORTS_TIMEOUT, agent.listening_ports(ListeningPortsRequest {})).await;
         Some(answer.ok()?.ok()?.into_inner())
     }
@@ -74,6 +74,6 @@ fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> V
 /// Returns the ready nodes, except hollow nodes, which have no kernel and no ports.
 fn ready_nodes(state: &State) -> Vec<(NodeName, SocketAddr)> {
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-    let real = ready.filter(|node| !node.about.capabilities.kernel.is_empty());
-    real.map(|node| (node.name.clone(), node.about.peer_address)).collect()
+    let real = ready.filter(|node| !node.info.capabilities.kernel.is_empty());
+    real.map(|node| (node.name.clone(), node.info.peer_address)).collect()
 }

@@ -2,49 +2,53 @@
 //! task, without changing anything.
 
 use super::Api;
-use super::error::{of_refusal, parsed};
+use super::error::{parse_field, refusal_status};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
 use dray_proto::convert::overrides_from_wire;
 use dray_proto::v1 as wire;
 use scheduler_core::Refusal;
-use scheduler_core::place::{Move, Room, Wish, check_move_within};
+use scheduler_core::place::{ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration_in};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Status;
-use wire::finding::Severity;
+use wire::preflight_finding::Severity;
 
 /// Timeout for the source agent's inspection of the task.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A preflight request for the source agent, and that agent's address.
-struct Question {
-    way: Move,
+struct SourcePreflight {
+    migration: FeasibleMigration,
     source_address: SocketAddr,
     request: wire::PreflightRequest,
     /// A finding that the scheduler derives without the agent.
-    known: Option<wire::Finding>,
+    scheduler_finding: Option<wire::PreflightFinding>,
 }
 
 impl Api {
     /// Runs the preflight checks. If the task can't be migrated, the call still succeeds and a finding gives
     /// the reason.
-    pub(super) async fn preflight_of(
+    pub(super) async fn run_preflight(
         &self,
         request: wire::CreateMigrationRequest,
     ) -> Result<wire::PreflightMigrationResponse, Status> {
-        let task: TaskId = parsed(&request.task, "task")?;
+        let task: TaskId = parse_field(&request.task, "task")?;
         let target = Some(request.target.as_str()).filter(|target| !target.is_empty());
-        let target = target.map(|target| parsed(target, "target")).transpose()?;
+        let target = target.map(|target| parse_field(target, "target")).transpose()?;
         let overrides = overrides_from_wire(request.policy.unwrap_or_default(), "policy.")?;
-        let wish = Wish { task: &task, target: target.as_ref(), overrides: &overrides };
+        let migration_request =
+            MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
         // As in `migrate`, usage metrics help to choose a target but never override the user's choice.
         let loads =
             if target.is_none() { crate::usage::loads(&self.cluster).await } else { Default::default() };
-        match self.read(|state| question(&Room::with_loads(state, &loads), wish)).await? {
-            Ok(question) => Ok(self.ask_source(question).await),
+        match self
+            .read(|state| prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request))
+            .await?
+        {
+            Ok(preflight) => Ok(self.inspect_on_source(preflight).await),
             Err(refusal @ (Refusal::UnknownTask { .. } | Refusal::Invalid { .. })) => {
-                Err(of_refusal(refusal))
+                Err(refusal_status(refusal))
             }
             Err(refusal) => {
                 let source = self.read(|state| state.task(&task).and_then(|task| task.node.clone())).await?;
@@ -58,54 +62,58 @@ impl Api {
         }
     }
 
-    async fn ask_source(&self, question: Question) -> wire::PreflightMigrationResponse {
-        let Question { way, source_address, request, known } = question;
-        let looked = async {
-            let mut agent = self.agents.of(&way.source, source_address)?;
-            let answer = tokio::time::timeout(PATIENCE, agent.preflight(request)).await;
+    async fn inspect_on_source(&self, preflight: SourcePreflight) -> wire::PreflightMigrationResponse {
+        let SourcePreflight { migration, source_address, request, scheduler_finding } = preflight;
+        let inspection = async {
+            let mut agent = self.agents.peer_client(&migration.source, source_address)?;
+            let answer = tokio::time::timeout(PREFLIGHT_TIMEOUT, agent.preflight(request)).await;
             answer.map_err(|_| Status::deadline_exceeded("timed out"))?
         };
-        let (mut findings, estimate) = match looked.await {
+        let (mut findings, estimate) = match inspection.await {
             Ok(answer) => {
                 let answer = answer.into_inner();
                 (answer.findings, answer.estimate)
             }
-            Err(status) => (vec![unseen(&way.source, &status)], None),
+            Err(status) => (vec![inspection_failed(&migration.source, &status)], None),
         };
-        findings.extend(known);
+        findings.extend(scheduler_finding);
         wire::PreflightMigrationResponse {
-            source: way.source.into(),
-            target: way.target.into(),
-            terms: Some(way.terms.into()),
+            source: migration.source.into(),
+            target: migration.target.into(),
+            params: Some(migration.params.into()),
             findings,
             estimate,
         }
     }
 }
 
-fn question(room: &Room<'_>, wish: Wish<'_>) -> Result<Question, Refusal> {
-    let (state, way) = (room.state(), check_move_within(room, wish)?);
+fn prepare_preflight(
+    snapshot: &ClusterSnapshot<'_>,
+    migration_request: MigrationRequest<'_>,
+) -> Result<SourcePreflight, Refusal> {
+    let (state, migration) = (snapshot.state(), check_migration_in(snapshot, migration_request)?);
     let address = |name| {
-        let node = state.node(name).map(|node| node.about.peer_address);
+        let node = state.node(name).map(|node| node.info.peer_address);
         node.ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
     };
-    let epoch = state.task(wish.task).map(|task| task.epoch.0).unwrap_or_default();
+    let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
     let request = wire::PreflightRequest {
-        task: wish.task.to_string(),
+        task: migration_request.task.to_string(),
         epoch,
-        terms: Some(way.terms.into()),
-        target: way.target.to_string(),
-        target_address: address(&way.target)?.to_string(),
+        params: Some(migration.params.into()),
+        target: migration.target.to_string(),
+        target_address: address(&migration.target)?.to_string(),
     };
-    let kernel = |name| state.node(name).map(|node| node.about.capabilities.kernel.as_str());
-    let known =
-        kernel(&way.target).zip(kernel(&way.source)).and_then(|(target, source)| older(target, source));
-    Ok(Question { source_address: address(&way.source)?, way, request, known })
+    let kernel = |name| state.node(name).map(|node| node.info.capabilities.kernel.as_str());
+    let scheduler_finding = kernel(&migration.target)
+        .zip(kernel(&migration.source))
+        .and_then(|(target, source)| older_kernel_warning(target, source));
+    Ok(SourcePreflight { source_address: address(&migration.source)?, migration, request, scheduler_finding })
 }
 
 /// Warns if the target's kernel is older than the source's. Applications probe kernel features only once, and
 /// CRIU can restore only what the target's kernel supports.
-fn older(target: &str, source: &str) -> Option<wire::Finding> {
+fn older_kernel_warning(target: &str, source: &str) -> Option<wire::PreflightFinding> {
     let message = format!(
         "the target's kernel {target} is older than the source's {source}: newer kernel features that the application uses will be \
         missing; if CRIU cannot restore the task, the migration is aborted and the task keeps running"
@@ -114,12 +122,12 @@ fn older(target: &str, source: &str) -> Option<wire::Finding> {
 }
 
 /// Returns the blocker for a failed inspection: a source that can't inspect a task can't migrate it either.
-fn unseen(source: &NodeName, status: &Status) -> wire::Finding {
+fn inspection_failed(source: &NodeName, status: &Status) -> wire::PreflightFinding {
     let why = status.message();
     let message = format!("{source} failed to inspect the task, so a migration cannot start: {why}");
     finding(Severity::Blocker, "Source", message)
 }
 
-fn finding(severity: Severity, check: &str, message: String) -> wire::Finding {
-    wire::Finding { severity: severity.into(), check: check.into(), message }
+fn finding(severity: Severity, check: &str, message: String) -> wire::PreflightFinding {
+    wire::PreflightFinding { severity: severity.into(), check: check.into(), message }
 }

@@ -6,14 +6,14 @@ mod failover;
 mod settings;
 
 use super::Api;
-use super::error::{of_refusal, parsed};
+use super::error::{parse_field, refusal_status};
 use super::images::{ImageAgent, receivers};
-use super::stream::Boxed;
-use crate::prepull::Pull;
+use super::stream::ResponseStream;
+use crate::prepull::ImagePuller;
 use dray_model::Liveness;
 use dray_model::ids::NodeName;
-use dray_model::image::{DEFAULT_REGISTRY, Image, normalised, registry_name, repository, split_host};
-use dray_model::secret::{Kind, SecretId};
+use dray_model::image::{DEFAULT_REGISTRY, Image, normalized, registry_name, repository, split_host};
+use dray_model::secret::{SecretId, SecretKind};
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use failover::Client;
@@ -23,39 +23,39 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
-use wire::image_news::News;
+use wire::image_event::Event;
 use wire::registries_server::Registries;
 use wire::secrets_server::Secrets;
 
 /// Maximum number of peer nodes to try for a layer before falling back to the registry.
-const PEERS_ASKED: usize = 8;
+const LAYER_PEERS_MAX: usize = 8;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Registries for Api {
-    type PullStream = Boxed<wire::ImageNews>;
-    type PushStream = Boxed<wire::ImageNews>;
+    type PullStream = ResponseStream<wire::ImageEvent>;
+    type PushStream = ResponseStream<wire::ImageEvent>;
 
-    async fn login(&self, request: Request<wire::LoginRequest>) -> Answer<wire::LoginResponse> {
+    async fn login(&self, request: Request<wire::LoginRequest>) -> RpcResult<wire::LoginResponse> {
         let wire::LoginRequest { registry, replace } = request.into_inner();
         let given = registry.unwrap_or_default();
         let given = wire::Registry { host: registry_name(&given.host), ..given };
         settings::check(&given)?;
         let new =
-            if replace { given.clone() } else { settings::filled(&given, &self.stored(&given.host).await?) };
+            if replace { given.clone() } else { settings::merged(&given, &self.stored(&given.host).await?) };
         // Only a newly given password is verified, so a mirror can be configured while the registry is down.
         let tried = wire::Registry { password: given.password, ..self.with_defaults(&new).await? };
         let check = |mut agent: Client| {
             let tried = tried.clone();
             async move { agent.check(tried).await }
         };
-        let answer = failover::first_answer(self.candidates("").await?, check).await?;
+        let answer = failover::first_response(self.candidates("").await?, check).await?;
         self.store(&new).await?;
         Ok(answer)
     }
 
-    async fn logout(&self, request: Request<wire::LogoutRequest>) -> Answer<wire::LogoutResponse> {
+    async fn logout(&self, request: Request<wire::LogoutRequest>) -> RpcResult<wire::LogoutResponse> {
         let host = registry_name(&request.get_ref().host);
         let old = if request.get_ref().all { wire::Registry::default() } else { self.stored(&host).await? };
         let rest = wire::Registry { host, username: String::new(), password: String::new(), ..old };
@@ -63,21 +63,21 @@ impl Registries for Api {
         Ok(Response::new(wire::LogoutResponse { kept: !settings::entries(&rest).is_empty() }))
     }
 
-    async fn list(&self, _: Request<wire::ListRegistriesRequest>) -> Answer<wire::ListRegistriesResponse> {
+    async fn list(&self, _: Request<wire::ListRegistriesRequest>) -> RpcResult<wire::ListRegistriesResponse> {
         let ids: Vec<_> =
             self.read(|state| state.secrets().map(|secret| secret.id.clone()).collect()).await?;
         let mut registries = Vec::new();
         for id in ids {
-            if id.kind == Kind::Registry {
-                registries.push(settings::shown(self.stored(&id.name).await?));
+            if id.kind == SecretKind::Registry {
+                registries.push(settings::redacted(self.stored(&id.name).await?));
             }
         }
         Ok(Response::new(wire::ListRegistriesResponse { registries }))
     }
 
-    async fn pull(&self, request: Request<wire::PullRequest>) -> Answer<Self::PullStream> {
+    async fn pull(&self, request: Request<wire::PullRequest>) -> RpcResult<Self::PullStream> {
         let request = request.into_inner();
-        let reference = normalised(&request.reference);
+        let reference = normalized(&request.reference);
         let known = self.read(|state| state.image(&reference).cloned()).await?;
         // A reference by digest is immutable, so it needs no second pull.
         if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
@@ -85,7 +85,7 @@ impl Registries for Api {
         }
         let agents = self.candidates(&request.node).await?;
         let repositories = self.sources(&reference).await?;
-        let order = wire::PullOrder {
+        let pull = wire::NodePullRequest {
             reference: reference.clone(),
             platform: request.platform,
             repositories,
@@ -95,44 +95,44 @@ impl Registries for Api {
             agents.iter().map(|(node, _)| (node.clone(), peers(state, node, &reference))).collect()
         };
         let peers = self.read(peers_of_each).await?;
-        let news = failover::progress(agents, move |node, mut agent| {
-            let order =
-                wire::PullOrder { peers: peers.get(node).cloned().unwrap_or_default(), ..order.clone() };
-            async move { agent.pull(order).await }
+        let progress = failover::progress(agents, move |node, mut agent| {
+            let pull =
+                wire::NodePullRequest { peers: peers.get(node).cloned().unwrap_or_default(), ..pull.clone() };
+            async move { agent.pull(pull).await }
         });
         let api = self.clone();
-        Ok(Response::new(Box::pin(
-            news.and_then(move |(node, news)| api.clone().announce_if_done(node, reference.clone(), news)),
-        )))
+        Ok(Response::new(Box::pin(progress.and_then(move |(node, progress)| {
+            api.clone().announce_if_done(node, reference.clone(), progress)
+        }))))
     }
 
-    async fn push(&self, request: Request<wire::CopyImageRequest>) -> Answer<Self::PushStream> {
+    async fn push(&self, request: Request<wire::CopyImageRequest>) -> RpcResult<Self::PushStream> {
         let wire::CopyImageRequest { source, target } = request.into_inner();
         let (image, agents) = self.holders(&source).await?;
         let repository = Some(self.repository(repository(&target)).await?);
-        let order = wire::PushOrder { digest: image.digest, reference: target, repository };
-        let news = failover::progress(agents, move |_, mut agent| {
-            let order = order.clone();
-            async move { agent.push(order).await }
+        let push = wire::NodePushRequest { digest: image.digest, reference: target, repository };
+        let progress = failover::progress(agents, move |_, mut agent| {
+            let push = push.clone();
+            async move { agent.push(push).await }
         });
-        Ok(Response::new(Box::pin(news.map_ok(|(_, news)| news))))
+        Ok(Response::new(Box::pin(progress.map_ok(|(_, progress)| progress))))
     }
 
-    async fn search(&self, request: Request<wire::SearchRequest>) -> Answer<wire::SearchResponse> {
+    async fn search(&self, request: Request<wire::SearchRequest>) -> RpcResult<wire::SearchResponse> {
         let wire::SearchRequest { term, tags } = request.into_inner();
         let repository =
             Some(self.repository(if tags { repository(&term) } else { split_host(&term) }).await?);
         let search = |mut agent: Client| {
-            let order = wire::SearchOrder { repository: repository.clone(), tags };
+            let order = wire::NodeSearchRequest { repository: repository.clone(), tags };
             async move { agent.search(order).await }
         };
-        failover::first_answer(self.candidates("").await?, search).await
+        failover::first_response(self.candidates("").await?, search).await
     }
 }
 
 impl Api {
     /// Returns a callback that lets the scheduler pull images like `clusterctl image pull`.
-    pub fn puller(self) -> Pull {
+    pub fn puller(self) -> ImagePuller {
         Arc::new(move |reference| {
             let api = self.clone();
             let pulling = async move {
@@ -147,15 +147,15 @@ impl Api {
         self,
         node: NodeName,
         reference: String,
-        news: wire::ImageNews,
-    ) -> Result<wire::ImageNews, Status> {
-        let Some(News::Done(image)) = news.news else { return Ok(news) };
+        progress: wire::ImageEvent,
+    ) -> Result<wire::ImageEvent, Status> {
+        let Some(Event::Done(image)) = progress.event else { return Ok(progress) };
         self.announce_as(&reference, node, image).await.map(done)
     }
 
     /// Returns the client for the named node, or clients for a few ready nodes if `name` is empty.
     async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
-        self.read(|state| self.image_agents(chosen(state, name)?)).await?
+        self.read(|state| self.image_agents(candidate_nodes(state, name)?)).await?
     }
 
     /// Returns the repositories to pull an image from: first the mirrors, each with its own credentials, then
@@ -175,15 +175,15 @@ impl Api {
     }
 
     async fn with_defaults(&self, own: &wire::Registry) -> Result<wire::Registry, Status> {
-        Ok(settings::filled(own, &settings::general(self.stored(DEFAULT_REGISTRY).await?)))
+        Ok(settings::merged(own, &settings::shared_defaults(self.stored(DEFAULT_REGISTRY).await?)))
     }
 
     /// Loads a registry's settings, without defaults. Returns empty settings if none are stored.
     async fn stored(&self, host: &str) -> Result<wire::Registry, Status> {
-        let id = SecretId { kind: Kind::Registry, name: host.into() };
+        let id = SecretId { kind: SecretKind::Registry, name: host.into() };
         let values = self.read(|state| state.secret(&id).map(|secret| secret.values.clone())).await?;
         let entries = values.map(|values| self.cluster.vault().open(&id, &values)).transpose()?;
-        Ok(settings::of_entries(host, &entries.unwrap_or_default()))
+        Ok(settings::from_entries(host, &entries.unwrap_or_default()))
     }
 
     /// Stores a registry's settings, or deletes the `Registry` object if all settings are empty.
@@ -200,7 +200,7 @@ impl Api {
     }
 }
 
-fn chosen<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {
+fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {
     if name.is_empty() {
         let reason = if state.nodes().is_empty() { "NoNodeYet" } else { "NoNode" };
         let none = || {
@@ -212,8 +212,8 @@ fn chosen<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>,
         };
         return Some(receivers(state)).filter(|ready| !ready.is_empty()).ok_or_else(none);
     }
-    let node: NodeName = parsed(name, "node")?;
-    let found = state.node(&node).ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?;
+    let node: NodeName = parse_field(name, "node")?;
+    let found = state.node(&node).ok_or_else(|| refusal_status(Refusal::UnknownNode { node }))?;
     Ok(vec![found])
 }
 
@@ -226,14 +226,14 @@ fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
     images.sort_by_cached_key(|image| (repository(&image.reference) != wanted, Reverse(image.imported_ms)));
     let mut peers: Vec<&dray_model::Node> = Vec::new();
     for image in images {
-        if peers.len() < PEERS_ASKED && !peers.iter().any(|peer| image.holders.contains(&peer.name)) {
+        if peers.len() < LAYER_PEERS_MAX && !peers.iter().any(|peer| image.holders.contains(&peer.name)) {
             let mut holders = image.holders.iter().filter_map(|name| state.node(name));
             peers.extend(holders.find(|node| node.liveness == Liveness::Ready));
         }
     }
-    peers.iter().map(|peer| peer.about.peer_address.to_string()).collect()
+    peers.iter().map(|peer| peer.info.peer_address.to_string()).collect()
 }
 
-fn done(image: wire::Image) -> wire::ImageNews {
-    wire::ImageNews { news: Some(News::Done(image)) }
+fn done(image: wire::Image) -> wire::ImageEvent {
+    wire::ImageEvent { event: Some(Event::Done(image)) }
 }

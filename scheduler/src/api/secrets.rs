@@ -1,13 +1,13 @@
 //! The `Secrets` gRPC service for users and the `NodeSecrets` service for agents. Errors and logs never
 //! contain secret values.
 
-use super::error::{of_refusal, parsed};
+use super::error::{parse_field, refusal_status};
 use super::workloads::render_change;
-use super::{Api, WriteOptions, gone};
+use super::{Api, WriteOptions, concurrently_deleted};
 use crate::auth;
-use dray_model::secret::{Entries, Kind, Secret, SecretId, Source, Values};
+use dray_model::secret::{SealedValues, Secret, SecretEntries, SecretId, SecretKind, SecretRef};
 use dray_model::validate::secret_violations;
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::tls::Peer;
 use dray_proto::v1 as wire;
@@ -25,12 +25,13 @@ impl Secrets for Api {
         let request = request.into_inner();
         let mode = request.mode().try_into()?;
         let id = SecretId { kind: request.kind().try_into()?, name: request.name };
-        let entries: Entries = request.entries.into_iter().map(|(key, value)| (key, value.into())).collect();
+        let entries: SecretEntries =
+            request.entries.into_iter().map(|(key, value)| (key, value.into())).collect();
         let deferred =
-            request.deferred.iter().map(|name| parsed(name, "deferred")).collect::<Result<_, _>>()?;
+            request.deferred.iter().map(|name| parse_field(name, "deferred")).collect::<Result<_, _>>()?;
         let violations = secret_violations(&id, &entries);
         if !violations.is_empty() {
-            return Err(Invalid { violations }.into());
+            return Err(ValidationError { violations }.into());
         }
         let values = self.cluster.vault().seal(&id, &entries)?;
         self.check_keys().await?;
@@ -40,23 +41,23 @@ impl Secrets for Api {
             options,
             |state, reply| {
                 let Reply::Secret { change, effects } = reply else { return None };
-                let secret = Some(shown(state, state.secret(&id)?));
+                let secret = Some(render_secret(state, state.secret(&id)?));
                 Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
             },
         );
-        answer.await?.map(Response::new).ok_or_else(|| gone(&id.to_string()))
+        answer.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&id.to_string()))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListSecretsRequest>,
     ) -> Result<Response<wire::ListSecretsResponse>, Status> {
-        let kind = Kind::try_from(request.get_ref().kind())?;
+        let kind = SecretKind::try_from(request.get_ref().kind())?;
         let secrets = self.read(|state| {
             state
                 .secrets()
                 .filter(|secret| secret.id.kind == kind)
-                .map(|secret| shown(state, secret))
+                .map(|secret| render_secret(state, secret))
                 .collect()
         });
         Ok(Response::new(wire::ListSecretsResponse { secrets: secrets.await? }))
@@ -67,10 +68,10 @@ impl Secrets for Api {
         request: Request<wire::SecretSource>,
     ) -> Result<Response<wire::SecretContent>, Status> {
         let user = Peer::of_request(&request)?;
-        let source = Source::try_from(request.into_inner())?;
+        let source = SecretRef::try_from(request.into_inner())?;
         let values = self.read(|state| Some(state.secret(&source.id)?.values.clone())).await?;
         let content = self.content(&source, values)?;
-        self.note_access(source.id.to_string(), "Reveal", source.reference()).await?;
+        self.audit_access(source.id.to_string(), "Reveal", source.reference()).await?;
         tracing::info!(%user, "revealed {} {}", source.id.kind, source.reference());
         Ok(Response::new(content))
     }
@@ -94,7 +95,7 @@ impl NodeSecrets for Api {
         request: Request<wire::SecretSource>,
     ) -> Result<Response<wire::SecretContent>, Status> {
         let node = auth::node(&request)?;
-        let source = Source::try_from(request.into_inner())?;
+        let source = SecretRef::try_from(request.into_inner())?;
         let values = self.read(|state| {
             state.may_fetch(&node, &source).then(|| state.secret(&source.id)?.version(&source).cloned())
         });
@@ -106,9 +107,13 @@ impl NodeSecrets for Api {
 
 impl Api {
     /// Decrypts the secret values that `source` selects.
-    fn content(&self, source: &Source, values: Option<Values>) -> Result<wire::SecretContent, Status> {
+    fn content(
+        &self,
+        source: &SecretRef,
+        values: Option<SealedValues>,
+    ) -> Result<wire::SecretContent, Status> {
         let id = &source.id;
-        let values = values.ok_or_else(|| of_refusal(Refusal::UnknownSecret { id: id.clone() }))?;
+        let values = values.ok_or_else(|| refusal_status(Refusal::UnknownSecret { id: id.clone() }))?;
         if let Some(key) = source.key.as_ref().filter(|key| !values.contains_key(*key)) {
             return Err(with_reason(Code::NotFound, "UnknownKey", format!("{id} has no key {key:?}")));
         }
@@ -133,7 +138,7 @@ impl Api {
 }
 
 /// Renders a secret's metadata, without the values.
-fn shown(state: &State, secret: &Secret) -> wire::Secret {
+fn render_secret(state: &State, secret: &Secret) -> wire::Secret {
     wire::Secret {
         kind: wire::SecretKind::from(secret.id.kind).into(),
         name: secret.id.name.clone(),
@@ -145,6 +150,6 @@ fn shown(state: &State, secret: &Secret) -> wire::Secret {
     }
 }
 
-fn changed_ms(values: &Values) -> u64 {
+fn changed_ms(values: &SealedValues) -> u64 {
     values.values().map(|value| value.changed_ms).max().unwrap_or_default()
 }

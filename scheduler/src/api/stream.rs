@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::{Status, Streaming};
 
 /// A boxed gRPC response stream.
-pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Holds the error that terminated a client's request stream.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Broken(Arc<Mutex<Option<Status>>>);
+pub(super) struct StreamErrorSlot(Arc<Mutex<Option<Status>>>);
 
-impl Broken {
+impl StreamErrorSlot {
     /// Takes the stream's error, if any.
     pub(super) fn take(&self) -> Option<Status> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -25,13 +25,13 @@ impl Broken {
 }
 
 /// Forwards a client's request stream to an agent until the stream fails or `check` rejects a message. The
-/// returned [`Broken`] receives that error.
-pub(super) fn until_broken<T: Send + 'static>(
+/// returned [`StreamErrorSlot`] receives that error.
+pub(super) fn forward_until_error<T: Send + 'static>(
     first: T,
     rest: impl Stream<Item = Result<T, Status>> + Send + 'static,
     mut check: impl FnMut(&T) -> Result<(), Status> + Send + 'static,
-) -> (impl Stream<Item = T> + Send + 'static, Broken) {
-    let broken = Broken::default();
+) -> (impl Stream<Item = T> + Send + 'static, StreamErrorSlot) {
+    let broken = StreamErrorSlot::default();
     let noted = broken.clone();
     let rest = rest.scan(noted, move |noted, message| {
         let message = message.and_then(|message| check(&message).map(|()| message));
@@ -43,17 +43,17 @@ pub(super) fn until_broken<T: Send + 'static>(
 
 /// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
 /// fails, the agent sees a normal end of stream.
-pub(super) fn joined<T: Send + 'static>(
+pub(super) fn prepend<T: Send + 'static>(
     first: T,
     rest: Streaming<T>,
 ) -> impl Stream<Item = T> + Send + 'static {
-    until_broken(first, rest, |_| Ok(())).0
+    forward_until_error(first, rest, |_| Ok(())).0
 }
 
 /// Relays an agent's response stream, prefixing every error with the node name `from`.
 pub(super) fn relay<T: Send + 'static>(
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     from: String,
-) -> Boxed<T> {
-    Box::pin(answers.map(move |answer| answer.map_err(|status| relayed(&status, &from))))
+) -> ResponseStream<T> {
+    Box::pin(responses.map(move |answer| answer.map_err(|status| relayed(&status, &from))))
 }

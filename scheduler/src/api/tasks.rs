@@ -1,19 +1,19 @@
 //! The `Tasks` gRPC service. `Logs` and `Exec` are relayed to the agent on the task's node. When either side
 //! disconnects, the other side's stream is dropped.
 
-use super::error::{missing, of_refusal, parsed};
-use super::stream::{Boxed, joined};
-use super::watch::Watched;
+use super::error::{missing, parse_field, refusal_status};
+use super::stream::{ResponseStream, prepend};
+use super::watch::WatchSource;
 use super::workloads::labels_of;
-use super::{Api, WriteOptions, gone};
+use super::{Api, WriteOptions, concurrently_deleted};
 use dray_linux::clock::unix_ms;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::selector::Selector;
 use dray_model::spec::{Container, Labels};
-use dray_model::task::Motion;
+use dray_model::task::TransferPhase;
 use dray_model::{MigrationPhase, Task, TaskPhase, Workload};
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::Reasons;
+use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, Refusal, State};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -24,30 +24,30 @@ use wire::watch_response::Object;
 
 #[tonic::async_trait]
 impl Tasks for Api {
-    type WatchStream = Boxed<wire::WatchResponse>;
-    type LogsStream = Boxed<wire::LogsResponse>;
-    type ExecStream = Boxed<wire::ExecResponse>;
-    type ForwardStream = Boxed<wire::ForwardResponse>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
+    type LogsStream = ResponseStream<wire::LogsResponse>;
+    type ExecStream = ResponseStream<wire::ExecResponse>;
+    type ForwardStream = ResponseStream<wire::ForwardResponse>;
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Task>, Status> {
-        let task: TaskId = parsed(&request.into_inner().name, "name")?;
+        let task: TaskId = parse_field(&request.into_inner().name, "name")?;
         let render = |state: &State| {
-            state.task(&task).map(|found| render_task(state, found, &mut Reasons::new(state)))
+            state.task(&task).map(|found| render_task(state, found, &mut PendingReasons::new(state)))
         };
         let mut found = self.read(render).await?;
         self.add_image_progress(found.as_mut_slice()).await;
-        Ok(Response::new(found.ok_or_else(|| of_refusal(Refusal::UnknownTask { task }))?))
+        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownTask { task }))?))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListTasksResponse>, Status> {
-        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
+        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let labels = |task: &Task| labels_of(state, &task.id.workload);
             let selected = state.tasks().values().filter(|task| selector.selects(&labels(task)));
-            let mut reasons = Reasons::new(state);
+            let mut reasons = PendingReasons::new(state);
             let tasks = selected.map(|task| render_task(state, task, &mut reasons)).collect();
             wire::ListTasksResponse { tasks, index: state.applied() }
         });
@@ -66,8 +66,8 @@ impl Tasks for Api {
 
     async fn logs(&self, request: Request<wire::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
-        let line = self.line_to(&request.task).await?;
-        line.relay(line.peer().logs(request).await)
+        let agent = self.connect_to_task(&request.task).await?;
+        agent.relay(agent.peer().logs(request).await)
     }
 
     async fn exec(
@@ -79,8 +79,8 @@ impl Tasks for Api {
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
         // Keep the arguments out of the audit event: they may contain passwords.
         let program = start.command.first().cloned().unwrap_or_default();
-        let line = self.enter(&start.task, "Exec", program).await?;
-        line.relay(line.peer().exec(joined(first, input)).await)
+        let agent = self.connect_audited(&start.task, "Exec", program).await?;
+        agent.relay(agent.peer().exec(prepend(first, input)).await)
     }
 
     async fn forward(
@@ -90,26 +90,26 @@ impl Tasks for Api {
         let mut input = request.into_inner();
         let first = input.message().await?.and_then(|first| first.message);
         let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
-        let task = self.read(|state| reachable(state, &start.to)).await??.to_string();
-        let line = self.enter(&task, "Forward", format!("port {}", start.port)).await?;
+        let task = self.read(|state| resolve_task(state, &start.to)).await??.to_string();
+        let agent = self.connect_audited(&task, "Forward", format!("port {}", start.port)).await?;
         let start = wire::ForwardStart { to: task, ..start };
         let first = wire::ForwardRequest { message: Some(wire::forward_request::Message::Start(start)) };
-        line.relay(line.peer().forward(joined(first, input)).await)
+        agent.relay(agent.peer().forward(prepend(first, input)).await)
     }
 
     async fn pause(&self, request: Request<wire::PauseTaskRequest>) -> Result<Response<wire::Task>, Status> {
         let wire::PauseTaskRequest { name, paused, request_id, validate_only } = request.into_inner();
-        let task: TaskId = parsed(&name, "name")?;
+        let task: TaskId = parse_field(&name, "name")?;
         let op = Op::PauseTask { task: task.clone(), paused };
         let written = self.write(op, WriteOptions { request_id, validate_only }, |state, _| {
-            state.task(&task).map(|found| render_task(state, found, &mut Reasons::new(state)))
+            state.task(&task).map(|found| render_task(state, found, &mut PendingReasons::new(state)))
         });
-        written.await?.map(Response::new).ok_or_else(|| gone(&name))
+        written.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&name))
     }
 }
 
 /// Resolves a name or IP address to a task. For a workload name or service IP, picks one of the ready tasks.
-fn reachable(state: &State, to: &str) -> Result<TaskId, Status> {
+fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     let ip = to.parse::<Ipv4Addr>().ok();
     let is_meant =
         |workload: &&Workload| workload.name.as_str() == to || ip.is_some() && workload.service_ip == ip;
@@ -142,12 +142,12 @@ struct WatchedTasks {
 
 impl WatchedTasks {
     fn parse(request: &wire::WatchRequest) -> Result<WatchedTasks, Status> {
-        let workloads = request.workloads.iter().map(|name| parsed(name, "workloads"));
+        let workloads = request.workloads.iter().map(|name| parse_field(name, "workloads"));
         Ok(WatchedTasks { workloads: workloads.collect::<Result<_, Status>>()? })
     }
 }
 
-impl Watched for WatchedTasks {
+impl WatchSource for WatchedTasks {
     type Id = TaskId;
 
     fn all(&self, state: &State) -> Vec<TaskId> {
@@ -158,7 +158,7 @@ impl Watched for WatchedTasks {
         tasks.map(|task| task.id.clone()).collect()
     }
 
-    fn touched(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<TaskId> {
+    fn affected(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<TaskId> {
         let mut touched = BTreeSet::new();
         for change in changes {
             match change {
@@ -177,21 +177,26 @@ impl Watched for WatchedTasks {
         touched
     }
 
-    fn find<'a>(&self, state: &'a State, id: &TaskId, reasons: &mut Reasons<'a>) -> Option<(Object, Labels)> {
+    fn find<'a>(
+        &self,
+        state: &'a State,
+        id: &TaskId,
+        reasons: &mut PendingReasons<'a>,
+    ) -> Option<(Object, Labels)> {
         let found = render_task(state, state.task(id)?, reasons);
         let labels = found.labels.clone();
         Some((Object::Task(found), labels))
     }
 
-    fn absent(&self, id: &TaskId) -> Object {
+    fn tombstone(&self, id: &TaskId) -> Object {
         Object::Task(wire::Task { id: id.to_string(), ..Default::default() })
     }
 }
 
 /// Renders a task with its workload's labels and image, and the reason why the task isn't running.
-pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reasons<'a>) -> wire::Task {
+pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut PendingReasons<'a>) -> wire::Task {
     let image = state.template(&task.id.workload, task.revision).map(|t| t.container().image.clone());
-    let awaited = super::fetching::awaited(state, task);
+    let awaited = super::image_progress::missing_image(state, task);
     let message = match (reasons.of(task), awaited) {
         (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
         (message, _) => message,
@@ -201,8 +206,8 @@ pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reaso
         image: image.unwrap_or_default(),
         message,
         image_progress: awaited.map(|_| wire::ImageProgress::default()),
-        seated: state.is_seated(task),
-        motion: wire::Motion::from(motion(state, task)).into(),
+        pinned: state.is_daemon_task(task),
+        transfer_phase: wire::TransferPhase::from(migration_activity(state, task)).into(),
         silent: task.node.as_ref().and_then(|node| state.node(node)).is_some_and(|node| node.silent),
         containers: render_containers(state, task),
         ..task.clone().into()
@@ -211,11 +216,13 @@ pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reaso
 
 /// Returns whether a task is frozen or migrating. The migration record may show the freeze before the task's
 /// node reports it.
-fn motion(state: &State, task: &Task) -> Motion {
+fn migration_activity(state: &State, task: &Task) -> TransferPhase {
     match task.migration.and_then(|id| state.migration(id)).map(|migration| migration.phase) {
-        _ if task.observed.phase != TaskPhase::Running => Motion::Free,
-        Some(MigrationPhase::Frozen | MigrationPhase::Restored | MigrationPhase::Committed) => Motion::Frozen,
-        _ => task.observed.motion,
+        _ if task.observed.phase != TaskPhase::Running => TransferPhase::Idle,
+        Some(MigrationPhase::Frozen | MigrationPhase::Restored | MigrationPhase::Committed) => {
+            TransferPhase::Frozen
+        }
+        _ => task.observed.transfer_phase,
     }
 }
 
@@ -223,12 +230,12 @@ fn motion(state: &State, task: &Task) -> Motion {
 fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
     let template = state.template(&task.id.workload, task.revision).filter(|t| t.containers.len() > 1);
     let render = |container: &Container| {
-        let said = task.observed.containers.iter().find(|said| said.name == container.name);
+        let reported = task.observed.containers.iter().find(|reported| reported.name == container.name);
         wire::ContainerStatus {
             name: container.name.clone(),
             image: container.image.clone(),
             init: container.is_init,
-            ..said.cloned().map(Into::into).unwrap_or_default()
+            ..reported.cloned().map(Into::into).unwrap_or_default()
         }
     };
     template.into_iter().flat_map(|template| &template.containers).map(render).collect()
@@ -239,12 +246,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_of_one_workload_hears_of_no_other() {
+    fn workload_watch_ignores_other_workloads() {
         let state = State::new("10.88.0.0/16".parse().unwrap());
         let changes = ["redis-0", "nginx-0"].map(|task| Change::Task(task.parse().unwrap()));
         let touched = |workloads: &[&str]| {
             let workloads = workloads.iter().map(|name| name.parse().unwrap()).collect();
-            let touched = WatchedTasks { workloads }.touched(&state, &changes.iter().collect());
+            let touched = WatchedTasks { workloads }.affected(&state, &changes.iter().collect());
             touched.iter().map(TaskId::to_string).collect::<Vec<_>>()
         };
         assert_eq!(touched(&["redis"]), ["redis-0"]);

@@ -1,10 +1,10 @@
 //! The `Volumes` gRPC service.
 
-use super::error::{of_refusal, parsed, relayed};
-use super::stream::{Boxed, relay, until_broken};
-use super::{Api, WriteOptions, gone};
+use super::error::{parse_field, refusal_status, relayed};
+use super::stream::{ResponseStream, forward_until_error, relay};
+use super::{Api, WriteOptions, concurrently_deleted};
 use dray_model::{Liveness, NodeName, TaskId, Volume, VolumeDir, VolumeId};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use futures::StreamExt;
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::{Code, Request, Response, Status, Streaming};
 use wire::import_volume_request::Message;
-use wire::store_volume_request::Message as Stored;
+use wire::store_volume_request::Message as RequestMessage;
 use wire::volumes_server::Volumes;
 
 /// Timeout for fetching volume usage from a node while listing volumes.
@@ -25,7 +25,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
 impl Volumes for Api {
-    type ExportStream = Boxed<wire::VolumeChunk>;
+    type ExportStream = ResponseStream<wire::VolumeChunk>;
 
     async fn list(
         &self,
@@ -47,10 +47,10 @@ impl Volumes for Api {
         request: Request<wire::DeleteVolumeRequest>,
     ) -> Result<Response<wire::Volume>, Status> {
         let request = request.into_inner();
-        let id: VolumeId = parsed(&request.name, "name")?;
+        let id: VolumeId = parse_field(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         // Read the volume first: it can't be read after the deletion.
-        let before = self.read(|state| named(state, &id)).await?;
+        let before = self.read(|state| volume_named(state, &id)).await?;
         self.write(Op::DeleteVolume { id: id.clone() }, options, |_, _| ()).await?;
         // On a retried request, the volume is already deleted.
         let gone = || wire::Volume { name: id.into(), ..Default::default() };
@@ -62,11 +62,11 @@ impl Volumes for Api {
         request: Request<wire::AttachVolumeRequest>,
     ) -> Result<Response<wire::Volume>, Status> {
         let request = request.into_inner();
-        let to: VolumeId = parsed(&request.to, "to")?;
-        let op = Op::AttachVolume { id: parsed(&request.name, "name")?, to: to.clone() };
+        let to: VolumeId = parse_field(&request.to, "to")?;
+        let op = Op::AttachVolume { id: parse_field(&request.name, "name")?, to: to.clone() };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let attached = self.write(op, options, |state, _| named(state, &to)).await?;
-        Ok(Response::new(attached.ok_or_else(|| gone("the volume"))?))
+        let attached = self.write(op, options, |state, _| volume_named(state, &to)).await?;
+        Ok(Response::new(attached.ok_or_else(|| concurrently_deleted("the volume"))?))
     }
 
     async fn failover(
@@ -74,7 +74,7 @@ impl Volumes for Api {
         request: Request<wire::FailoverRequest>,
     ) -> Result<Response<wire::ListVolumesResponse>, Status> {
         let request = request.into_inner();
-        let task: TaskId = parsed(&request.task, "task")?;
+        let task: TaskId = parse_field(&request.task, "task")?;
         let op = Op::ForceFailover { task: task.clone() };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let volumes = self.write(op, options, |state, _| render_all(state, state.volumes().of_slot(&task)));
@@ -86,26 +86,26 @@ impl Volumes for Api {
         request: Request<wire::MoveVolumeRequest>,
     ) -> Result<Response<wire::Volume>, Status> {
         let request = request.into_inner();
-        let id: VolumeId = parsed(&request.name, "name")?;
-        let op = Op::MoveVolume { id: id.clone(), node: parsed(&request.node, "node")? };
+        let id: VolumeId = parse_field(&request.name, "name")?;
+        let op = Op::MoveVolume { id: id.clone(), node: parse_field(&request.node, "node")? };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let moving = self.write(op, options, |state, _| named(state, &id)).await?;
-        Ok(Response::new(moving.ok_or_else(|| gone("the volume"))?))
+        let moving = self.write(op, options, |state, _| volume_named(state, &id)).await?;
+        Ok(Response::new(moving.ok_or_else(|| concurrently_deleted("the volume"))?))
     }
 
     async fn export(
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
-        let (task, id) = selection(&request.into_inner().name)?;
-        let found = self.read(|state| home(state, &task, id.as_ref())).await?;
-        let (node, address, volumes) = found.map_err(of_refusal)?;
+        let (task, id) = parse_selection(&request.into_inner().name)?;
+        let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
+        let (node, address, volumes) = found.map_err(refusal_status)?;
         for volume in &volumes {
-            self.note_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
+            self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
         }
         let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
         let request = wire::ExportVolumeRequest { dirs: dirs.collect() };
-        let answer = self.agents.of(&node, address)?.export_volume(request).await;
+        let answer = self.agents.peer_client(&node, address)?.export_volume(request).await;
         let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
@@ -117,22 +117,27 @@ impl Volumes for Api {
         let mut file = request.into_inner();
         let first = file.message().await?.and_then(|request| request.message);
         let Some(Message::Name(name)) = first else {
-            return Err(Invalid::field("name", "is required").into());
+            return Err(ValidationError::field("name", "is required").into());
         };
-        let (task, id) = selection(&name)?;
-        let (place, created_ms) = self.read(|state| (place_for(state, &task), state.clock_ms())).await?;
-        let Place { node, address, most_bytes } = place.ok_or_else(|| {
-            with_reason(Code::Unavailable, "NoNode", "no node is ready to import the volume; start a node agent")
+        let (task, id) = parse_selection(&name)?;
+        let (place, created_ms) = self.read(|state| (import_target(state, &task), state.clock_ms())).await?;
+        let ImportTarget { node, address, most_bytes: max_bytes } = place.ok_or_else(|| {
+            with_reason(
+                Code::Unavailable,
+                "NoNode",
+                "no node is ready to import the volume; start a node agent",
+            )
         })?;
         // Use the wall clock as a unique number: other imports, also on other schedulers, may start before
         // the Raft log advances.
         let since = dray_linux::clock::unix_time();
         let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         let name = id.map(|id| id.name).unwrap_or_default();
-        let start = wire::StoreVolumeStart { task: task.to_string(), name, most_bytes, created_ms, number };
-        let (messages, broken) = until_broken(Stored::Start(start), file.map(stored), |_| Ok(()));
+        let start = wire::StoreVolumeStart { task: task.to_string(), name, max_bytes, created_ms, number };
+        let (messages, broken) =
+            forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| Ok(()));
         let messages = messages.map(|message| wire::StoreVolumeRequest { message: Some(message) });
-        let answer = self.agents.of(&node, address)?.import_volume(messages).await;
+        let answer = self.agents.peer_client(&node, address)?.import_volume(messages).await;
         if let Some(status) = broken.take() {
             return Err(status);
         }
@@ -155,7 +160,7 @@ impl Api {
         (node, address): (NodeName, SocketAddr),
         dirs: Vec<String>,
     ) -> Option<wire::MeasureVolumesResponse> {
-        let mut agent = self.agents.of(&node, address).ok()?;
+        let mut agent = self.agents.peer_client(&node, address).ok()?;
         let answer =
             tokio::time::timeout(USAGE_TIMEOUT, agent.measure_volumes(wire::MeasureVolumesRequest { dirs }));
         Some(answer.await.ok()?.ok()?.into_inner())
@@ -169,38 +174,36 @@ fn dirs_by_node(state: &State) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> 
         if let Some(node) =
             state.node(&volume.node).filter(|node| node.liveness == Liveness::Ready && !node.silent)
         {
-            dirs.entry((node.name.clone(), node.about.peer_address))
-                .or_default()
-                .push(volume.dir.to_string());
+            dirs.entry((node.name.clone(), node.info.peer_address)).or_default().push(volume.dir.to_string());
         }
     }
     dirs
 }
 
 /// Parses `TASK` (all volumes of the task) or `TASK/NAME` (one volume).
-fn selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
+fn parse_selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
     if !name.contains('/') {
-        return Ok((parsed(name, "name")?, None));
+        return Ok((parse_field(name, "name")?, None));
     }
-    let id: VolumeId = parsed(name, "name")?;
+    let id: VolumeId = parse_field(name, "name")?;
     Ok((id.task.clone(), Some(id)))
 }
 
 fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
-    let (id, dir) = (parsed(&stored.name, "volumes.name")?, parsed(&stored.dir, "volumes.dir")?);
+    let (id, dir) = (parse_field(&stored.name, "volumes.name")?, parse_field(&stored.dir, "volumes.dir")?);
     Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
 
 /// Converts a client's import message to the message sent to the agent.
-fn stored(message: Result<wire::ImportVolumeRequest, Status>) -> Result<Stored, Status> {
+fn to_store_message(message: Result<wire::ImportVolumeRequest, Status>) -> Result<RequestMessage, Status> {
     match message?.message {
-        Some(Message::Chunk(chunk)) => Ok(Stored::Chunk(chunk)),
-        Some(Message::Name(_)) | None => Err(Invalid::field("chunk", "is required").into()),
+        Some(Message::Chunk(chunk)) => Ok(RequestMessage::Chunk(chunk)),
+        Some(Message::Name(_)) | None => Err(ValidationError::field("chunk", "is required").into()),
     }
 }
 
 /// Looks up one volume, or all volumes of a task, and the ready node that holds them.
-fn home(
+fn locate_volumes(
     state: &State,
     task: &TaskId,
     id: Option<&VolumeId>,
@@ -213,13 +216,13 @@ fn home(
         }
     };
     let Volume { id, node, .. } = &volumes[0];
-    let lost = || Refusal::VolumeAway { id: id.clone(), node: node.clone() };
+    let lost = || Refusal::VolumeNodeLost { id: id.clone(), node: node.clone() };
     let node = state.node(node).filter(|node| node.liveness == Liveness::Ready).ok_or_else(lost)?;
-    Ok((node.name.clone(), node.about.peer_address, volumes))
+    Ok((node.name.clone(), node.info.peer_address, volumes))
 }
 
 /// The node that receives an imported volume.
-struct Place {
+struct ImportTarget {
     node: NodeName,
     address: SocketAddr,
     /// Maximum size of the import on this node.
@@ -228,16 +231,17 @@ struct Place {
 
 /// Chooses the node for an imported volume: the node with the slot's other volumes, otherwise the schedulable
 /// node with the most free disk space.
-fn place_for(state: &State, slot: &TaskId) -> Option<Place> {
+fn import_target(state: &State, slot: &TaskId) -> Option<ImportTarget> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-    let best = ready
-        .max_by_key(|node| (others.contains(&&node.name), node.is_open(), state.free(node).disk_bytes))?;
+    let best = ready.max_by_key(|node| {
+        (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
+    })?;
     // A sparse volume, which reserves less than its size, can be restored even if no node could reserve the
     // full size.
     let sparse = state.volumes().all_of_slot(slot).filter(|volume| volume.reserved_bytes < volume.size_bytes);
     let most_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
-    Some(Place { node: best.name.clone(), address: best.about.peer_address, most_bytes })
+    Some(ImportTarget { node: best.name.clone(), address: best.info.peer_address, most_bytes })
 }
 
 fn render_all<'a>(state: &State, volumes: impl Iterator<Item = &'a Volume>) -> wire::ListVolumesResponse {
@@ -245,7 +249,7 @@ fn render_all<'a>(state: &State, volumes: impl Iterator<Item = &'a Volume>) -> w
     wire::ListVolumesResponse { volumes, index: state.applied() }
 }
 
-fn named(state: &State, id: &VolumeId) -> Option<wire::Volume> {
+fn volume_named(state: &State, id: &VolumeId) -> Option<wire::Volume> {
     state.volume(id).map(|volume| render(state, volume))
 }
 
@@ -257,10 +261,10 @@ fn render(state: &State, volume: &Volume) -> wire::Volume {
         created_ms: volume.created_ms,
         task: state.user_of_volume(volume).map(ToString::to_string).unwrap_or_default(),
         dir: volume.dir.to_string(),
-        copy_node: volume.copy.as_ref().map(|copy| copy.node.to_string()).unwrap_or_default(),
-        copy_dir: volume.copy.as_ref().map(|copy| copy.dir.to_string()).unwrap_or_default(),
-        copy_ms: volume.copy.as_ref().and_then(|copy| copy.at_ms).unwrap_or_default(),
-        replica_in_sync: volume.copy.as_ref().is_some_and(|copy| copy.in_sync),
+        replica_node: volume.replica.as_ref().map(|copy| copy.node.to_string()).unwrap_or_default(),
+        replica_dir: volume.replica.as_ref().map(|copy| copy.dir.to_string()).unwrap_or_default(),
+        replica_ms: volume.replica.as_ref().and_then(|copy| copy.at_ms).unwrap_or_default(),
+        replica_in_sync: volume.replica.as_ref().is_some_and(|copy| copy.in_sync),
         replication_error: volume.replication_error.clone().unwrap_or_default(),
         retired_replica: volume.retired_replica.as_ref().map(|replica| wire::RetiredReplica {
             node: replica.node.to_string(),

@@ -4,12 +4,12 @@
 //! A response's `index` is the log index up to which all changes have been sent. Only the last response of a
 //! batch carries the new index, so a watch that is interrupted mid-batch repeats the batch when it resumes.
 //!
-//! Each object kind implements [`Watched`] in its own file.
+//! Each object kind implements [`WatchSource`] in its own file.
 
 use super::Api;
-use super::error::parsed;
-use super::stream::Boxed;
-use crate::raft::host::Handle;
+use super::error::parse_field;
+use super::stream::ResponseStream;
+use crate::raft::host::RaftHandle;
 use crate::raft::ring::Compacted;
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
@@ -17,7 +17,7 @@ use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use prost::Message;
 use scheduler_core::hash::digest;
-use scheduler_core::place::waiting::Reasons;
+use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -28,24 +28,24 @@ use tonic::{Code, Response, Status};
 use wire::watch_response::Object;
 
 /// Maximum number of responses queued for a slow watcher. Beyond this, changes are coalesced.
-const QUEUE: usize = 64;
+const WATCH_QUEUE_LEN: usize = 64;
 
 /// An object kind that users can watch.
-pub(super) trait Watched: Send + Sync + 'static {
+pub(super) trait WatchSource: Send + Sync + 'static {
     /// The key that identifies an object of this kind.
     type Id: Ord + Clone + Send + Sync;
 
     /// Whether objects of this kind can change or be removed. If not, a watch doesn't track what it has sent.
-    const CHANGES: bool = true;
+    const MUTABLE: bool = true;
 
     /// Returns the IDs of all objects of this kind.
     fn all(&self, state: &State) -> Vec<Self::Id>;
 
     /// Returns the objects whose API representation may be affected by `changes`.
-    fn touched(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
+    fn affected(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
 
     /// Waits until objects change for a reason outside the replicated state. Cancel safe.
-    fn stirred(&mut self) -> impl Future<Output = ()> + Send {
+    fn external_change(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
@@ -54,11 +54,11 @@ pub(super) trait Watched: Send + Sync + 'static {
         &self,
         state: &'a State,
         id: &Self::Id,
-        reasons: &mut Reasons<'a>,
+        reasons: &mut PendingReasons<'a>,
     ) -> Option<(Object, Labels)>;
 
     /// Returns the tombstone sent for a deleted object, which carries only the name.
-    fn absent(&self, id: &Self::Id) -> Object;
+    fn tombstone(&self, id: &Self::Id) -> Object;
 }
 
 impl From<Compacted> for Status {
@@ -69,14 +69,14 @@ impl From<Compacted> for Status {
 
 impl Api {
     /// Starts a watch and returns its response stream.
-    pub(super) async fn watch_objects<W: Watched>(
+    pub(super) async fn watch_objects<W: WatchSource>(
         &self,
         watched: W,
         request: wire::WatchRequest,
-    ) -> Result<Response<Boxed<wire::WatchResponse>>, Status> {
-        let selector = parsed::<Selector>(&request.label_selector, "label_selector")?;
-        self.cluster.settle().await?;
-        let (queue, responses) = mpsc::channel(QUEUE);
+    ) -> Result<Response<ResponseStream<wire::WatchResponse>>, Status> {
+        let selector = parse_field::<Selector>(&request.label_selector, "label_selector")?;
+        self.cluster.read_barrier().await?;
+        let (queue, responses) = mpsc::channel(WATCH_QUEUE_LEN);
         let resumed = request.after_index > 0;
         let watch = Watch {
             handle: self.cluster.handle().clone(),
@@ -92,8 +92,8 @@ impl Api {
     }
 }
 
-struct Watch<W: Watched> {
-    handle: Handle,
+struct Watch<W: WatchSource> {
+    handle: RaftHandle,
     watched: W,
     selector: Selector,
     /// Log index up to which all changes have been sent.
@@ -106,53 +106,53 @@ struct Watch<W: Watched> {
 }
 
 /// A batch of updates for a watcher, covering the log up to index `applied`.
-struct Round<Id> {
+struct UpdateBatch<Id> {
     applied: u64,
-    news: Vec<Found<Id>>,
+    updates: Vec<ObjectUpdate<Id>>,
 }
 
 /// An object's current state, or its removal.
-struct Found<Id> {
+struct ObjectUpdate<Id> {
     id: Id,
     object: Object,
     present: bool,
 }
 
-impl<W: Watched> Watch<W> {
+impl<W: WatchSource> Watch<W> {
     async fn run(mut self) {
         let mut applied = self.handle.subscribe_applied();
         if self.resumed {
             // This scheduler may lag behind the one that served the watch before.
             self.handle.wait_applied(self.index).await;
-        } else if self.send_everything().await.is_err() {
+        } else if self.send_snapshot().await.is_err() {
             return;
         }
         loop {
-            let began = Instant::now();
-            let round = self.collect();
+            let started = Instant::now();
+            let batch = self.collect();
             // Sleep for as long as the state lock was held, so that a watch doesn't starve others.
-            tokio::time::sleep(began.elapsed()).await;
-            let ended = round.is_err();
-            if self.send_round(round).await.is_err() || ended {
+            tokio::time::sleep(started.elapsed()).await;
+            let ended = batch.is_err();
+            if self.send_batch(batch).await.is_err() || ended {
                 return;
             }
             // Changes made while sending wake this immediately. A disconnected watcher ends the loop even if
             // nothing changes.
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
-                () = self.watched.stirred() => {}
+                () = self.watched.external_change() => {}
                 () = self.queue.closed() => return,
             }
         }
     }
 
-    async fn send_everything(&mut self) -> Result<(), Gone> {
+    async fn send_snapshot(&mut self) -> Result<(), Disconnected> {
         let (index, all) = self.handle.view(|state| {
             let found = self.find(state, self.watched.all(state));
             (state.applied(), found.into_iter().filter(|found| found.present).collect::<Vec<_>>())
         });
         for found in all {
-            self.is_news(&found);
+            self.mark_if_new(&found);
             self.send(Ok(response(0, found))).await?;
         }
         self.index = index;
@@ -160,28 +160,31 @@ impl<W: Watched> Watch<W> {
         self.send(Ok(synced)).await
     }
 
-    fn collect(&mut self) -> Result<Round<W::Id>, Status> {
+    fn collect(&mut self) -> Result<UpdateBatch<W::Id>, Status> {
         let (applied, found) = self.handle.view_with_ring(|state, ring| {
-            let touched = self.watched.touched(state, &ring.after(self.index)?);
+            let touched = self.watched.affected(state, &ring.after(self.index)?);
             Ok::<_, Compacted>((state.applied(), self.find(state, touched)))
         })?;
-        Ok(Round { applied, news: found.into_iter().filter(|found| self.is_news(found)).collect() })
+        Ok(UpdateBatch {
+            applied,
+            updates: found.into_iter().filter(|found| self.mark_if_new(found)).collect(),
+        })
     }
 
     /// Renders the objects in `ids`. An object that doesn't match the selector counts as removed for this
     /// watcher.
-    fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<Found<W::Id>> {
-        let mut reasons = Reasons::new(state);
+    fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<ObjectUpdate<W::Id>> {
+        let mut reasons = PendingReasons::new(state);
         let found = ids.into_iter().map(|id| match self.watched.find(state, &id, &mut reasons) {
-            Some((object, labels)) => Found { id, object, present: self.selector.selects(&labels) },
-            None => Found { object: self.watched.absent(&id), id, present: false },
+            Some((object, labels)) => ObjectUpdate { id, object, present: self.selector.selects(&labels) },
+            None => ObjectUpdate { object: self.watched.tombstone(&id), id, present: false },
         });
         found.collect()
     }
 
     /// Returns whether the watcher lacks this version of the object, and marks the version as sent.
-    fn is_news(&mut self, found: &Found<W::Id>) -> bool {
-        if !W::CHANGES {
+    fn mark_if_new(&mut self, found: &ObjectUpdate<W::Id>) -> bool {
+        if !W::MUTABLE {
             return found.present;
         }
         if !found.present {
@@ -191,13 +194,13 @@ impl<W: Watched> Watch<W> {
         self.sent.insert(found.id.clone(), digest) != Some(digest)
     }
 
-    async fn send_round(&mut self, round: Result<Round<W::Id>, Status>) -> Result<(), Gone> {
-        let Round { applied, mut news } = match round {
-            Ok(round) => round,
+    async fn send_batch(&mut self, batch: Result<UpdateBatch<W::Id>, Status>) -> Result<(), Disconnected> {
+        let UpdateBatch { applied, mut updates } = match batch {
+            Ok(batch) => batch,
             Err(status) => return self.send(Err(status)).await,
         };
-        let last = news.pop();
-        for found in news {
+        let last = updates.pop();
+        for found in updates {
             let response = response(self.index, found);
             self.send(Ok(response)).await?;
         }
@@ -208,15 +211,15 @@ impl<W: Watched> Watch<W> {
         }
     }
 
-    async fn send(&self, message: Result<wire::WatchResponse, Status>) -> Result<(), Gone> {
-        self.queue.send(message).await.map_err(|_| Gone)
+    async fn send(&self, message: Result<wire::WatchResponse, Status>) -> Result<(), Disconnected> {
+        self.queue.send(message).await.map_err(|_| Disconnected)
     }
 }
 
 /// The watcher has disconnected.
-struct Gone;
+struct Disconnected;
 
-fn response<Id>(index: u64, found: Found<Id>) -> wire::WatchResponse {
+fn response<Id>(index: u64, found: ObjectUpdate<Id>) -> wire::WatchResponse {
     wire::WatchResponse { index, removed: !found.present, object: Some(found.object) }
 }
 

@@ -1,9 +1,9 @@
 //! The `Workloads` gRPC service.
 
-use super::error::parsed;
-use super::stream::Boxed;
-use super::watch::Watched;
-use super::{Api, WriteOptions, gone, rehearse};
+use super::error::parse_field;
+use super::stream::ResponseStream;
+use super::watch::WatchSource;
+use super::{Api, WriteOptions, concurrently_deleted, dry_run};
 use dray_model::ids::WorkloadName;
 use dray_model::schedule::Schedule;
 use dray_model::secret::SecretId;
@@ -12,7 +12,7 @@ use dray_model::spec::Labels;
 use dray_model::{Task, TaskPhase, Workload};
 use dray_proto::convert::checked_workload;
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::Reasons;
+use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
@@ -21,7 +21,7 @@ use wire::workloads_server::Workloads;
 
 #[tonic::async_trait]
 impl Workloads for Api {
-    type WatchStream = Boxed<wire::WatchResponse>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
 
     async fn apply(
         &self,
@@ -29,8 +29,8 @@ impl Workloads for Api {
     ) -> Result<Response<wire::ApplyWorkloadResponse>, Status> {
         let request = request.into_inner();
         let spec = checked_workload(&request.name, &request.labels, request.spec)?;
-        let name: WorkloadName = parsed(&request.name, "metadata.name")?;
-        let (of_images, of_ports) = tokio::try_join!(
+        let name: WorkloadName = parse_field(&request.name, "metadata.name")?;
+        let (image_warnings, port_warning) = tokio::try_join!(
             self.check_startable(&name, &spec.template),
             self.check_ports(&name, &spec.template)
         )?;
@@ -39,11 +39,11 @@ impl Workloads for Api {
             name: name.clone(),
             labels: request.labels,
             spec: Box::new(spec),
-            etag: given(request.etag),
+            etag: optional_etag(request.etag),
         };
         let answer = |state: &State, reply| {
-            let mut response = applied(state, &name, reply);
-            response.warnings.extend(of_images.into_iter().chain(of_ports));
+            let mut response = apply_response(state, &name, reply);
+            response.warnings.extend(image_warnings.into_iter().chain(port_warning));
             Response::new(response)
         };
         if !request.validate_only {
@@ -59,22 +59,24 @@ impl Workloads for Api {
             );
         }
         let pulls = super::images::assume_pulled(&mut state, &template);
-        let mut response = rehearse(state, op, answer)?;
+        let mut response = dry_run(state, op, answer)?;
         response.get_mut().warnings.extend(pulls);
         Ok(response)
     }
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Workload>, Status> {
-        let name = parsed(&request.into_inner().name, "name")?;
+        let name = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| workload_named(state, &name)).await?;
-        Ok(Response::new(found.ok_or_else(|| super::error::of_refusal(Refusal::UnknownWorkload { name }))?))
+        Ok(Response::new(
+            found.ok_or_else(|| super::error::refusal_status(Refusal::UnknownWorkload { name }))?,
+        ))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListWorkloadsResponse>, Status> {
-        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
+        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let selected = state.workloads().values().filter(|w| selector.selects(&w.labels));
             let workloads = selected.map(|workload| render_workload(state, workload)).collect();
@@ -88,9 +90,12 @@ impl Workloads for Api {
         request: Request<wire::DeleteWorkloadRequest>,
     ) -> Result<Response<wire::Workload>, Status> {
         let request = request.into_inner();
-        let name: WorkloadName = parsed(&request.name, "name")?;
-        let op =
-            Op::DeleteWorkload { name: name.clone(), etag: given(request.etag), volumes: request.volumes };
+        let name: WorkloadName = parse_field(&request.name, "name")?;
+        let op = Op::DeleteWorkload {
+            name: name.clone(),
+            etag: optional_etag(request.etag),
+            volumes: request.volumes,
+        };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         // Read the workload first: without tasks, the write may remove it immediately.
         let before = self.read(|state| workload_named(state, &name)).await?;
@@ -106,16 +111,19 @@ impl Workloads for Api {
         request: Request<wire::ScaleWorkloadRequest>,
     ) -> Result<Response<wire::Workload>, Status> {
         let request = request.into_inner();
-        let name: WorkloadName = parsed(&request.name, "name")?;
-        let op =
-            Op::ScaleWorkload { name: name.clone(), replicas: request.replicas, etag: given(request.etag) };
+        let name: WorkloadName = parse_field(&request.name, "name")?;
+        let op = Op::ScaleWorkload {
+            name: name.clone(),
+            replicas: request.replicas,
+            etag: optional_etag(request.etag),
+        };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let warned = |state: &State, reply| {
-            let wire::ApplyWorkloadResponse { workload, warnings, .. } = applied(state, &name, reply);
+            let wire::ApplyWorkloadResponse { workload, warnings, .. } = apply_response(state, &name, reply);
             workload.map(|workload| wire::Workload { warnings, ..workload })
         };
         let scaled = self.write(op, options, warned).await?;
-        Ok(Response::new(scaled.ok_or_else(|| gone(name.as_str()))?))
+        Ok(Response::new(scaled.ok_or_else(|| concurrently_deleted(name.as_str()))?))
     }
 
     async fn restart(
@@ -123,11 +131,11 @@ impl Workloads for Api {
         request: Request<wire::RestartWorkloadRequest>,
     ) -> Result<Response<wire::Workload>, Status> {
         let request = request.into_inner();
-        let name: WorkloadName = parsed(&request.name, "name")?;
-        let op = Op::RestartWorkload { name: name.clone(), etag: given(request.etag) };
+        let name: WorkloadName = parse_field(&request.name, "name")?;
+        let op = Op::RestartWorkload { name: name.clone(), etag: optional_etag(request.etag) };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let restarted = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        Ok(Response::new(restarted.ok_or_else(|| gone(name.as_str()))?))
+        Ok(Response::new(restarted.ok_or_else(|| concurrently_deleted(name.as_str()))?))
     }
 
     async fn undo(
@@ -135,24 +143,24 @@ impl Workloads for Api {
         request: Request<wire::UndoWorkloadRequest>,
     ) -> Result<Response<wire::Workload>, Status> {
         let request = request.into_inner();
-        let name: WorkloadName = parsed(&request.name, "name")?;
+        let name: WorkloadName = parse_field(&request.name, "name")?;
         let to = Some(request.to).filter(|to| *to > 0);
-        let op = Op::UndoWorkload { name: name.clone(), to, etag: given(request.etag) };
+        let op = Op::UndoWorkload { name: name.clone(), to, etag: optional_etag(request.etag) };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let undone = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        Ok(Response::new(undone.ok_or_else(|| gone(name.as_str()))?))
+        Ok(Response::new(undone.ok_or_else(|| concurrently_deleted(name.as_str()))?))
     }
 
-    async fn hold_update(
+    async fn pause_update(
         &self,
-        request: Request<wire::HoldUpdateRequest>,
+        request: Request<wire::PauseUpdateRequest>,
     ) -> Result<Response<wire::Workload>, Status> {
         let request = request.into_inner();
-        let name: WorkloadName = parsed(&request.name, "name")?;
-        let op = Op::HoldUpdate { name: name.clone(), paused: request.paused };
+        let name: WorkloadName = parse_field(&request.name, "name")?;
+        let op = Op::PauseUpdate { name: name.clone(), paused: request.paused };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let held = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        Ok(Response::new(held.ok_or_else(|| gone(name.as_str()))?))
+        Ok(Response::new(held.ok_or_else(|| concurrently_deleted(name.as_str()))?))
     }
 
     async fn watch(
@@ -160,7 +168,7 @@ impl Workloads for Api {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        let names = request.workloads.iter().map(|name| parsed(name, "workloads"));
+        let names = request.workloads.iter().map(|name| parse_field(name, "workloads"));
         let watched = WatchedWorkloads { names: names.collect::<Result<_, Status>>()? };
         self.watch_objects(watched, request).await
     }
@@ -178,14 +186,14 @@ impl WatchedWorkloads {
     }
 }
 
-impl Watched for WatchedWorkloads {
+impl WatchSource for WatchedWorkloads {
     type Id = WorkloadName;
 
     fn all(&self, state: &State) -> Vec<WorkloadName> {
         state.workloads().keys().filter(|name| self.watches(name)).cloned().collect()
     }
 
-    fn touched(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<WorkloadName> {
+    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<WorkloadName> {
         let touched = changes.iter().filter_map(|change| match change {
             Change::Workload(name) => Some(name.clone()),
             Change::Task(task) => Some(task.workload.clone()),
@@ -194,21 +202,26 @@ impl Watched for WatchedWorkloads {
         touched.filter(|name| self.watches(name)).collect()
     }
 
-    fn find(&self, state: &State, name: &WorkloadName, _: &mut Reasons<'_>) -> Option<(Object, Labels)> {
+    fn find(
+        &self,
+        state: &State,
+        name: &WorkloadName,
+        _: &mut PendingReasons<'_>,
+    ) -> Option<(Object, Labels)> {
         let found = state.workload(name)?;
         Some((Object::Workload(render_workload(state, found)), found.labels.clone()))
     }
 
-    fn absent(&self, name: &WorkloadName) -> Object {
+    fn tombstone(&self, name: &WorkloadName) -> Object {
         Object::Workload(wire::Workload { name: name.to_string(), ..Default::default() })
     }
 }
 
-fn given(etag: String) -> Option<String> {
+fn optional_etag(etag: String) -> Option<String> {
     Some(etag).filter(|etag| !etag.is_empty())
 }
 
-fn applied(state: &State, name: &WorkloadName, reply: Reply) -> wire::ApplyWorkloadResponse {
+fn apply_response(state: &State, name: &WorkloadName, reply: Reply) -> wire::ApplyWorkloadResponse {
     let workload = workload_named(state, name);
     let Reply::Workload { change, previous, warnings } = reply else {
         return wire::ApplyWorkloadResponse { workload, ..Default::default() };

@@ -8,18 +8,18 @@
 //! behind a lock only so that other threads can read its state. An iteration holds the lock until its writes
 //! are durable, so readers never see state that a crash could roll back.
 
-use super::log::{Log, LogError};
-use super::ring::Ring;
-use super::snapshot_file::Staged;
-use super::transport::{LinkEvent, Outgoing, Transport};
+use super::log::{LogError, RaftLog};
+use super::ring::ChangeRing;
+use super::snapshot_file::StagedSnapshot;
+use super::transport::{LinkEvent, OutgoingMessage, Transport};
 use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use scheduler_core::replica::{
-    self, Draft, Effects, Envelope, Fatal, Finished, Founding, NotTaken, StartError, StepError, Ticket,
-    Unanswered,
+    self, BootstrapMembers, Effects, EncodedSnapshot, Envelope, FatalError, LeadershipLost, SnapshotDraft,
+    StartError, StepError, SubmitError, Ticket,
 };
-use scheduler_core::{Clock, Command, Concerned, Level, Refusal, Replica, Reply, State};
+use scheduler_core::{AffectedNodes, Clock, ClusterVersion, Command, Refusal, Replica, Reply, State};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,13 +28,13 @@ use tokio::task::yield_now;
 use tokio::time::MissedTickBehavior;
 
 /// Capacity of the Raft host's input queue.
-const INBOX: usize = 8192;
+const INBOX_LEN: usize = 8192;
 /// Maximum number of inputs processed per iteration of the host loop.
-const ROUND: usize = 1024;
+const INPUT_BATCH_MAX: usize = 1024;
 
 /// The outcome of a command that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedCommand {
     /// The state machine's reply or rejection.
     pub result: Result<Reply, Refusal>,
     /// The command's index in the Raft log.
@@ -43,7 +43,7 @@ pub struct Applied {
 
 /// The reason why a Raft replica didn't serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotServed {
+pub enum RaftRequestError {
     /// The replica is not the leader, or not ready to lead yet. The request had no effect.
     #[error("not the leader")]
     NotLeader,
@@ -55,11 +55,11 @@ pub enum NotServed {
     Overloaded,
     /// The request needs a newer cluster version, and had no effect.
     #[error("requires cluster version {needs}, but the cluster is at version {level}")]
-    Early {
+    ClusterVersionTooOld {
         /// The cluster version that the request requires.
-        needs: Level,
+        needs: ClusterVersion,
         /// The current cluster version.
-        level: Level,
+        level: ClusterVersion,
     },
     /// The command failed to encode, which is a bug.
     #[error("{0}")]
@@ -68,11 +68,11 @@ pub enum NotServed {
 
 /// A replica's view of the Raft leadership and term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     /// The ID of the last known leader.
     pub leader: Option<u64>,
     /// Whether this replica is the leader and has applied all previously committed entries.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The current Raft term.
     pub term: u64,
 }
@@ -82,7 +82,7 @@ pub struct Standing {
 pub enum HostError {
     /// The replica hit a fatal error.
     #[error(transparent)]
-    Replica(#[from] Fatal),
+    Replica(#[from] FatalError),
     /// Writing the Raft log or a snapshot failed.
     #[error("failed to persist the Raft log")]
     Log(#[from] LogError),
@@ -95,22 +95,22 @@ pub enum HostError {
 }
 
 enum Input {
-    Propose(Box<Command>, oneshot::Sender<Result<Applied, NotServed>>),
-    Read(oneshot::Sender<Result<u64, NotServed>>),
+    Propose(Box<Command>, oneshot::Sender<Result<AppliedCommand, RaftRequestError>>),
+    Read(oneshot::Sender<Result<u64, RaftRequestError>>),
     Step(Vec<u8>),
     Transfer(u64),
-    Found(Founding, oneshot::Sender<Result<(), StartError>>),
+    Bootstrap(BootstrapMembers, oneshot::Sender<Result<(), StartError>>),
 }
 
 /// State shared between the host thread and its handles.
 struct Shared {
-    replica: RwLock<(Replica, Ring)>,
+    replica: RwLock<(Replica, ChangeRing)>,
     clock: Mutex<Clock>,
     started: Instant,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<RaftStatus>,
     applied: watch::Sender<u64>,
-    /// The nodes affected by the entries applied since the last [`Handle::take_concerned`].
-    concerned: Mutex<Concerned>,
+    /// The nodes affected by the entries applied since the last [`RaftHandle::take_affected`].
+    affected: Mutex<AffectedNodes>,
 }
 
 impl Shared {
@@ -122,23 +122,23 @@ impl Shared {
 
 /// A handle for sending requests to the Raft host and reading its state. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle {
+pub struct RaftHandle {
     inbox: mpsc::Sender<Input>,
     shared: Arc<Shared>,
 }
 
-impl std::fmt::Debug for Handle {
+impl std::fmt::Debug for RaftHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftHandle").field("status", &self.standing()).finish_non_exhaustive()
+        f.debug_struct("RaftHandle").field("status", &self.status()).finish_non_exhaustive()
     }
 }
 
 /// The components that a Raft host is started with.
-pub struct Parts {
+pub struct HostParts {
     /// The replica, initialized from the recovered log.
     pub replica: Replica,
     /// The durable Raft log.
-    pub log: Log,
+    pub log: RaftLog,
     /// The transport to the other schedulers.
     pub transport: Transport,
     /// Delivery events from the transport.
@@ -152,16 +152,16 @@ pub struct Parts {
 ///
 /// # Errors
 /// Fails if the thread or its runtime can't be created.
-pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), HostError> {
+pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostError>), HostError> {
     let applied = parts.replica.state().applied();
-    let (inbox, inputs) = mpsc::channel(INBOX);
+    let (inbox, inputs) = mpsc::channel(INBOX_LEN);
     let shared = Arc::new(Shared {
-        replica: RwLock::new((parts.replica, Ring::new(applied))),
+        replica: RwLock::new((parts.replica, ChangeRing::new(applied))),
         clock: Mutex::default(),
         started: Instant::now(),
-        standing: watch::Sender::new(Standing::default()),
+        status: watch::Sender::new(RaftStatus::default()),
         applied: watch::Sender::new(applied),
-        concerned: Mutex::default(),
+        affected: Mutex::default(),
     });
     let (drafts, drafted) = mpsc::channel(1);
     let mut host = Host {
@@ -171,7 +171,7 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
         transport: parts.transport,
         proposals: HashMap::new(),
         reads: HashMap::new(),
-        founded: Vec::new(),
+        bootstrap_waiters: Vec::new(),
         other_cluster: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -184,18 +184,21 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
         }
     };
     std::thread::Builder::new().name("replica".into()).spawn(run).map_err(HostError::Start)?;
-    Ok((Handle { inbox, shared }, failure))
+    Ok((RaftHandle { inbox, shared }, failure))
 }
 
-impl Handle {
+impl RaftHandle {
     /// Proposes a command, stamped with the leader's clock, and waits until the command is applied.
     ///
     /// # Errors
-    /// [`NotServed::Unknown`] means that the command may have been applied.
-    pub async fn propose(&self, command: Command) -> Result<Applied, NotServed> {
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Propose(command.into(), answer)).await.map_err(|_| NotServed::NotLeader)?;
-        answered.await.unwrap_or(Err(NotServed::Unknown))
+    /// [`RaftRequestError::Unknown`] means that the command may have been applied.
+    pub async fn propose(&self, command: Command) -> Result<AppliedCommand, RaftRequestError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox
+            .send(Input::Propose(command.into(), reply_tx))
+            .await
+            .map_err(|_| RaftRequestError::NotLeader)?;
+        reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
     }
 
     /// Confirms this replica's leadership with a quorum and returns the read index. A reader that has applied
@@ -203,10 +206,10 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if this replica is not the leader.
-    pub async fn read_index(&self) -> Result<u64, NotServed> {
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Read(answer)).await.map_err(|_| NotServed::NotLeader)?;
-        answered.await.unwrap_or(Err(NotServed::Unknown))
+    pub async fn read_index(&self) -> Result<u64, RaftRequestError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.send(Input::Read(reply_tx)).await.map_err(|_| RaftRequestError::NotLeader)?;
+        reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
     }
 
     /// Delivers a Raft message from another voter to the replica.
@@ -217,14 +220,14 @@ impl Handle {
 
     /// Durably initializes an empty replica as a voter of a new cluster. Returns `None` if the host has
     /// stopped.
-    pub async fn found(&self, founding: Founding) -> Option<Result<(), StartError>> {
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Found(founding, answer)).await.ok()?;
-        answered.await.ok()
+    pub async fn bootstrap(&self, founding: BootstrapMembers) -> Option<Result<(), StartError>> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.send(Input::Bootstrap(founding, reply_tx)).await.ok()?;
+        reply_rx.await.ok()
     }
 
     /// Returns the replica's configuration.
-    pub fn config(&self) -> replica::Config {
+    pub fn config(&self) -> replica::ReplicaConfig {
         self.shared.replica.read().0.config().clone()
     }
 
@@ -244,24 +247,24 @@ impl Handle {
     }
 
     /// Reads the local state under a lock. Keep `look` short: it blocks the Raft host.
-    pub fn view<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(self.shared.replica.read().0.state())
+    pub fn view<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(self.shared.replica.read().0.state())
     }
 
     /// Reads the local state and the ring of recent changes under one lock.
-    pub fn view_with_ring<T>(&self, look: impl FnOnce(&State, &Ring) -> T) -> T {
+    pub fn view_with_ring<T>(&self, read: impl FnOnce(&State, &ChangeRing) -> T) -> T {
         let shared = self.shared.replica.read();
-        look(shared.0.state(), &shared.1)
+        read(shared.0.state(), &shared.1)
     }
 
     /// Returns the replica's current Raft status.
-    pub fn standing(&self) -> Standing {
-        *self.shared.standing.borrow()
+    pub fn status(&self) -> RaftStatus {
+        *self.shared.status.borrow()
     }
 
     /// Subscribes to changes of the replica's Raft status.
-    pub fn subscribe_standing(&self) -> watch::Receiver<Standing> {
-        self.shared.standing.subscribe()
+    pub fn subscribe_status(&self) -> watch::Receiver<RaftStatus> {
+        self.shared.status.subscribe()
     }
 
     /// Subscribes to the index of the last applied entry.
@@ -270,8 +273,8 @@ impl Handle {
     }
 
     /// Takes the set of nodes affected by the entries applied since the last call.
-    pub fn take_concerned(&self) -> Concerned {
-        std::mem::take(&mut *self.shared.concerned.lock())
+    pub fn take_affected(&self) -> AffectedNodes {
+        std::mem::take(&mut *self.shared.affected.lock())
     }
 
     /// Waits until this replica has applied the entry at `index`.
@@ -283,17 +286,17 @@ impl Handle {
 }
 
 /// The result of writing a snapshot on the snapshot thread.
-type Drafted = Result<(Finished, Staged), HostError>;
+type SnapshotWriteResult = Result<(EncodedSnapshot, StagedSnapshot), HostError>;
 
 struct Host {
     shared: Arc<Shared>,
-    drafts: mpsc::Sender<Drafted>,
-    log: Log,
+    drafts: mpsc::Sender<SnapshotWriteResult>,
+    log: RaftLog,
     transport: Transport,
-    proposals: HashMap<Ticket, oneshot::Sender<Result<Applied, NotServed>>>,
-    reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, NotServed>>>>,
-    /// Callers of [`Handle::found`] that are waiting for the bootstrap to be persisted.
-    founded: Vec<oneshot::Sender<Result<(), StartError>>>,
+    proposals: HashMap<Ticket, oneshot::Sender<Result<AppliedCommand, RaftRequestError>>>,
+    reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, RaftRequestError>>>>,
+    /// Callers of [`RaftHandle::bootstrap`] that are waiting for the bootstrap to be persisted.
+    bootstrap_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
     /// The last foreign cluster ID that a warning was logged for.
     other_cluster: Option<ClusterId>,
 }
@@ -303,42 +306,42 @@ impl Host {
         &mut self,
         mut inputs: mpsc::Receiver<Input>,
         mut links: mpsc::UnboundedReceiver<LinkEvent>,
-        mut drafted: mpsc::Receiver<Drafted>,
+        mut drafted: mpsc::Receiver<SnapshotWriteResult>,
         tick: Duration,
     ) -> Result<(), HostError> {
         let mut clock = tokio::time::interval(tick);
         // Don't catch up on missed ticks: a local stall says nothing about the peers and must not trigger an
         // election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut round = Vec::with_capacity(ROUND);
+        let mut batch = Vec::with_capacity(INPUT_BATCH_MAX);
         let mut has_more = false;
         loop {
             // Cancel safe: each arm either only waits, or returns everything that it takes.
             tokio::select! {
-                taken = inputs.recv_many(&mut round, ROUND) => match taken {
+                taken = inputs.recv_many(&mut batch, INPUT_BATCH_MAX) => match taken {
                     0 => return Ok(()),
-                    _ => self.take(round.drain(..)),
+                    _ => self.handle_inputs(batch.drain(..)),
                 },
                 Some(draft) = drafted.recv() => self.finish_snapshot(draft?)?,
-                Some(event) = links.recv() => note(&mut self.shared.replica.write().0, event),
+                Some(event) = links.recv() => report_link_event(&mut self.shared.replica.write().0, event),
                 _ = clock.tick() => self.shared.replica.write().0.tick(),
                 // Yield between turns to process ticks and peer messages. Otherwise followers would miss a
                 // busy leader's heartbeats.
                 () = yield_now(), if has_more => {}
             }
-            let effects = self.turn()?;
-            self.founded.drain(..).for_each(|answer| drop(answer.send(Ok(()))));
+            let effects = self.process_ready()?;
+            self.bootstrap_waiters.drain(..).for_each(|answer| drop(answer.send(Ok(()))));
             has_more = effects.is_some();
-            effects.into_iter().for_each(|effects| self.answer(effects));
+            effects.into_iter().for_each(|effects| self.respond(effects));
             self.publish();
         }
     }
 
-    fn take(&mut self, round: impl Iterator<Item = Input>) {
+    fn handle_inputs(&mut self, batch: impl Iterator<Item = Input>) {
         let shared = self.shared.clone();
         let replica = &mut shared.replica.write().0;
         let mut readers = Vec::new();
-        for input in round {
+        for input in batch {
             match input {
                 Input::Propose(command, answer) => {
                     let now_ms = shared.now_ms(replica.state());
@@ -347,8 +350,8 @@ impl Host {
                 Input::Read(answer) => readers.push(answer),
                 Input::Transfer(to) => replica.transfer_leader(to),
                 Input::Step(message) => self.step(replica, &message),
-                Input::Found(founding, answer) => match replica.found(&founding) {
-                    Ok(()) => self.founded.push(answer),
+                Input::Bootstrap(founding, answer) => match replica.bootstrap(&founding) {
+                    Ok(()) => self.bootstrap_waiters.push(answer),
                     Err(error) => drop(answer.send(Err(error))),
                 },
             }
@@ -382,7 +385,7 @@ impl Host {
         &mut self,
         replica: &mut Replica,
         command: &Command,
-        answer: oneshot::Sender<Result<Applied, NotServed>>,
+        answer: oneshot::Sender<Result<AppliedCommand, RaftRequestError>>,
     ) {
         match replica.propose(command) {
             Ok(ticket) => {
@@ -394,7 +397,7 @@ impl Host {
     }
 
     /// Requests one read index for all `readers`, so that they share one quorum round trip.
-    fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, NotServed>>>) {
+    fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, RaftRequestError>>>) {
         match replica.read_index() {
             Ok(ticket) => {
                 self.reads.insert(ticket, readers);
@@ -410,7 +413,7 @@ impl Host {
 
     /// Processes the replica's pending effects: persists state and sends messages. Holds the lock throughout,
     /// so readers never see unpersisted state.
-    fn turn(&mut self) -> Result<Option<Effects>, HostError> {
+    fn process_ready(&mut self) -> Result<Option<Effects>, HostError> {
         let parts = self.shared.clone();
         let shared = &mut *parts.replica.write();
         let Some(mut effects) = shared.0.ready()? else { return Ok(None) };
@@ -420,27 +423,27 @@ impl Host {
         }
         // This must follow the save, which may remove all other snapshot files.
         if let Some(draft) = effects.draft.take() {
-            self.write_down(draft)?;
+            self.spawn_snapshot_write(draft)?;
         }
         if effects.restored {
-            shared.1 = Ring::new(shared.0.state().applied());
-            parts.concerned.lock().merge(Concerned::everyone());
+            shared.1 = ChangeRing::new(shared.0.state().applied());
+            parts.affected.lock().merge(AffectedNodes::all());
         }
         for applied in std::mem::take(&mut effects.applied) {
             shared.1.push(applied.index, applied.changes);
-            parts.concerned.lock().merge(applied.concerned);
+            parts.affected.lock().merge(applied.affected);
         }
         self.send(std::mem::take(&mut effects.messages), &mut shared.0);
         Ok(Some(effects))
     }
 
     /// Writes a snapshot on a separate thread, so that appends and heartbeats continue meanwhile.
-    fn write_down(&self, draft: Draft) -> Result<(), HostError> {
+    fn spawn_snapshot_write(&self, draft: SnapshotDraft) -> Result<(), HostError> {
         let (directory, drafts) = (self.log.directory().to_owned(), self.drafts.clone());
         let write = move || {
             let written = || {
-                let finished = draft.finish().map_err(Fatal::from)?;
-                let staged = Staged::write(&directory, &finished.bytes).map_err(LogError::from)?;
+                let finished = draft.finish().map_err(FatalError::from)?;
+                let staged = StagedSnapshot::write(&directory, &finished.bytes).map_err(LogError::from)?;
                 Ok((finished, staged))
             };
             // Drop the snapshot if the host has stopped.
@@ -450,24 +453,28 @@ impl Host {
         Ok(())
     }
 
-    fn finish_snapshot(&mut self, (finished, staged): (Finished, Staged)) -> Result<(), HostError> {
-        self.log.take_staged(staged);
+    fn finish_snapshot(
+        &mut self,
+        (finished, staged): (EncodedSnapshot, StagedSnapshot),
+    ) -> Result<(), HostError> {
+        self.log.set_staged(staged);
         Ok(self.shared.replica.write().0.finish_snapshot(finished)?)
     }
 
     fn send(&self, messages: Vec<Envelope>, replica: &mut Replica) {
         for message in messages {
-            let message = Outgoing { to: message.to, bytes: message.bytes, is_snapshot: message.snapshot };
+            let message =
+                OutgoingMessage { to: message.to, bytes: message.bytes, is_snapshot: message.snapshot };
             if let Some(lost) = self.transport.send(message) {
-                note(replica, lost);
+                report_link_event(replica, lost);
             }
         }
     }
 
-    fn answer(&mut self, effects: Effects) {
-        for answer in effects.answers {
+    fn respond(&mut self, effects: Effects) {
+        for answer in effects.responses {
             let Some(waiting) = self.proposals.remove(&answer.ticket) else { continue };
-            let result = answer.result.map(|done| Applied { result: done.result, index: done.index });
+            let result = answer.result.map(|done| AppliedCommand { result: done.result, index: done.index });
             let _ = waiting.send(result.map_err(unanswered));
         }
         for read in effects.reads {
@@ -478,18 +485,21 @@ impl Host {
     }
 
     fn publish(&self) {
-        let (standing, applied) = {
+        let (status, applied) = {
             let replica = &self.shared.replica.read().0;
-            let standing =
-                Standing { leader: replica.leader(), leads: replica.leads(), term: replica.term() };
-            (standing, replica.state().applied())
+            let status = RaftStatus {
+                leader: replica.leader(),
+                is_leader: replica.is_active_leader(),
+                term: replica.term(),
+            };
+            (status, replica.state().applied())
         };
         self.shared.applied.send_if_modified(|published| std::mem::replace(published, applied) != applied);
-        self.shared.standing.send_if_modified(|published| std::mem::replace(published, standing) != standing);
+        self.shared.status.send_if_modified(|published| std::mem::replace(published, status) != status);
     }
 }
 
-fn note(replica: &mut Replica, event: LinkEvent) {
+fn report_link_event(replica: &mut Replica, event: LinkEvent) {
     match event {
         LinkEvent::Unreachable(id) => replica.unreachable(id),
         LinkEvent::SnapshotSent(id) => replica.snapshot_sent(id, true),
@@ -497,18 +507,20 @@ fn note(replica: &mut Replica, event: LinkEvent) {
     }
 }
 
-fn not_served(refused: NotTaken) -> NotServed {
+fn not_served(refused: SubmitError) -> RaftRequestError {
     match refused {
-        NotTaken::NotLeader { .. } | NotTaken::NotReady => NotServed::NotLeader,
-        NotTaken::Busy => NotServed::Overloaded,
-        NotTaken::Early { needs, level } => NotServed::Early { needs, level },
-        NotTaken::Encode(error) => NotServed::Malformed(error.to_string()),
+        SubmitError::NotLeader { .. } | SubmitError::NotReady => RaftRequestError::NotLeader,
+        SubmitError::Busy => RaftRequestError::Overloaded,
+        SubmitError::VersionTooLow { needs, level } => {
+            RaftRequestError::ClusterVersionTooOld { needs, level }
+        }
+        SubmitError::Encode(error) => RaftRequestError::Malformed(error.to_string()),
     }
 }
 
-fn unanswered(reason: Unanswered) -> NotServed {
+fn unanswered(reason: LeadershipLost) -> RaftRequestError {
     match reason {
-        Unanswered::Dropped => NotServed::NotLeader,
-        Unanswered::Unknown => NotServed::Unknown,
+        LeadershipLost::Dropped => RaftRequestError::NotLeader,
+        LeadershipLost::Unknown => RaftRequestError::Unknown,
     }
 }

@@ -11,8 +11,8 @@
 //! snapshot, and then deletes the old snapshot. A crash in between leaves an extra file, which the next open
 //! removes.
 
-use super::snapshot_file::{self, SnapshotError, Staged};
-use super::wal::{Opened, Wal, WalError, io_error, sync_directory_of};
+use super::snapshot_file::{self, SnapshotError, StagedSnapshot};
+use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
 use prost::Message;
 use scheduler_core::replica::{LogEntry, Persist, Recovered};
 use std::collections::VecDeque;
@@ -24,19 +24,19 @@ const QUARANTINE_FILE: &str = "quarantine";
 
 /// The durable Raft log in an open, locked data directory.
 #[derive(Debug)]
-pub struct Log {
+pub struct RaftLog {
     directory: PathBuf,
     wal: Wal,
-    kept: Kept,
+    contents: LogContents,
     /// A snapshot that was already written to a temporary file.
-    staged: Option<Staged>,
+    staged: Option<StagedSnapshot>,
     /// Holds the directory lock while the log is open.
     _lock: File,
 }
 
 /// An in-memory copy of the log's contents, used to rewrite the WAL during compaction.
 #[derive(Debug, Default)]
-struct Kept {
+struct LogContents {
     /// The snapshot file's sequence number, or zero if there is no snapshot yet.
     snapshot: u64,
     hard_state: Option<Vec<u8>>,
@@ -55,9 +55,7 @@ pub enum LogError {
     Snapshot(#[from] SnapshotError),
     /// Another scheduler process holds the lock on the data directory.
     #[error("{path} is in use by another process")]
-    InUse {
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// A snapshot exists without `raft.log`: the data directory was partly deleted or incompletely copied.
     #[error("{path} is missing, although {snapshot} exists. Nothing was changed; see docs/recovery.md")]
     Incomplete {
@@ -77,7 +75,7 @@ pub enum LogError {
     },
     /// A record has a valid checksum but invalid contents, due to a bug or a different release.
     #[error("record {record} of {path} {problem}")]
-    Record {
+    InvalidRecord {
         path: PathBuf,
         /// Zero-based position of the record in the WAL.
         record: usize,
@@ -87,7 +85,7 @@ pub enum LogError {
 
 /// One atomic write to the WAL.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Record {
+struct WalRecord {
     /// The snapshot file's sequence number, or zero. Only set in the WAL's first record.
     #[prost(uint64, tag = "1")]
     snapshot: u64,
@@ -106,17 +104,17 @@ struct EntryRecord {
     bytes: Vec<u8>,
 }
 
-impl Log {
+impl RaftLog {
     /// Opens the log in an existing directory and recovers its contents, which are empty on first start.
     ///
     /// # Errors
     /// Fails if the directory is locked, quarantined, incomplete or corrupt.
-    pub fn open(directory: &Path) -> Result<(Log, Recovered), LogError> {
+    pub fn open(directory: &Path) -> Result<(RaftLog, Recovered), LogError> {
         let lock = lock(directory)?;
         check_quarantine(directory)?;
         let path = directory.join("raft.log");
-        let (wal, kept) = if path.exists() {
-            let Opened { wal, payloads, torn } = Wal::open(&path)?;
+        let (wal, contents) = if path.exists() {
+            let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
             if torn {
                 tracing::warn!(path = %path.display(), "truncated a torn write at the end of the Raft log");
             }
@@ -126,17 +124,17 @@ impl Log {
         {
             return Err(LogError::Incomplete { path, snapshot });
         } else {
-            (Wal::create(&path, &encode(0, None, &[]))?, Kept::default())
+            (Wal::create(&path, &encode(0, None, &[]))?, LogContents::default())
         };
-        let snapshot = (kept.snapshot > 0).then(|| snapshot_file::read(directory, kept.snapshot));
+        let snapshot = (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
         let recovered = Recovered {
             snapshot: snapshot.transpose()?,
-            entries: kept.entries.iter().map(|entry| entry.bytes.clone()).collect(),
-            hard_state: kept.hard_state.clone(),
+            entries: contents.entries.iter().map(|entry| entry.bytes.clone()).collect(),
+            hard_state: contents.hard_state.clone(),
         };
         // Remove other snapshots only after the referenced one was read successfully.
-        snapshot_file::remove_others(directory, kept.snapshot)?;
-        Ok((Log { directory: directory.into(), wal, kept, staged: None, _lock: lock }, recovered))
+        snapshot_file::remove_others(directory, contents.snapshot)?;
+        Ok((RaftLog { directory: directory.into(), wal, contents, staged: None, _lock: lock }, recovered))
     }
 
     /// Quarantines the log so that later processes refuse to open it. Returns the error that they will
@@ -160,7 +158,7 @@ impl Log {
     }
 
     /// Registers a staged snapshot, so that saving the same snapshot later needs only a rename.
-    pub fn take_staged(&mut self, staged: Staged) {
+    pub fn set_staged(&mut self, staged: StagedSnapshot) {
         self.staged = Some(staged);
     }
 
@@ -170,44 +168,44 @@ impl Log {
     /// After an error, the changes may or may not be on disk.
     pub fn save(&mut self, persist: Persist) -> Result<(), LogError> {
         if persist.clear_entries {
-            self.kept.entries.clear();
+            self.contents.entries.clear();
         }
         if let Some(first) = persist.first_kept {
-            let older = self.kept.entries.iter().take_while(|entry| entry.index < first).count();
-            self.kept.entries.drain(..older);
+            let older = self.contents.entries.iter().take_while(|entry| entry.index < first).count();
+            self.contents.entries.drain(..older);
         }
         let hard_state = persist.hard_state;
         if hard_state.is_some() {
-            self.kept.hard_state.clone_from(&hard_state);
+            self.contents.hard_state.clone_from(&hard_state);
         }
         let rewrite = persist.clear_entries || persist.first_kept.is_some() || persist.snapshot.is_some();
         if rewrite {
-            self.kept.extend(persist.entries);
+            self.contents.extend(persist.entries);
             self.rewrite(persist.snapshot)
         } else {
             self.wal.append(&encode(0, hard_state, &persist.entries))?;
-            self.kept.extend(persist.entries);
+            self.contents.extend(persist.entries);
             Ok(())
         }
     }
 
     fn rewrite(&mut self, snapshot: Option<Arc<Vec<u8>>>) -> Result<(), LogError> {
         if let Some(snapshot) = snapshot {
-            self.kept.snapshot += 1;
+            self.contents.snapshot += 1;
             let staged = match self.staged.take().filter(|staged| staged.is_of(&snapshot)) {
                 Some(staged) => staged,
-                None => Staged::write(&self.directory, &snapshot)?,
+                None => StagedSnapshot::write(&self.directory, &snapshot)?,
             };
-            staged.name(&self.directory, self.kept.snapshot)?;
+            staged.commit(&self.directory, self.contents.snapshot)?;
         }
-        let kept = &mut self.kept;
+        let kept = &mut self.contents;
         let first = encode(kept.snapshot, kept.hard_state.clone(), kept.entries.make_contiguous());
         self.wal = Wal::create(&self.directory.join("raft.log"), &first)?;
-        Ok(snapshot_file::remove_others(&self.directory, self.kept.snapshot)?)
+        Ok(snapshot_file::remove_others(&self.directory, self.contents.snapshot)?)
     }
 }
 
-impl Kept {
+impl LogContents {
     /// Appends entries, replacing existing entries with the same or a higher index.
     fn extend(&mut self, entries: Vec<LogEntry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
@@ -220,7 +218,7 @@ impl Kept {
 fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: &[LogEntry]) -> Vec<u8> {
     let entries = entries.iter();
     let entries = entries.map(|e| EntryRecord { index: e.index, bytes: e.bytes.clone() }).collect();
-    let mut bytes = Record { snapshot, hard_state, entries }.encode_to_vec();
+    let mut bytes = WalRecord { snapshot, hard_state, entries }.encode_to_vec();
     if bytes.is_empty() {
         // A WAL frame must not be empty, so encode field 1 explicitly with its default value.
         bytes.extend([0x08, 0x00]);
@@ -247,11 +245,11 @@ fn check_quarantine(directory: &Path) -> Result<(), LogError> {
     }
 }
 
-fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<Kept, LogError> {
-    let bad = |record, problem: String| LogError::Record { path: path.into(), record, problem };
-    let mut kept = Kept::default();
+fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
+    let bad = |record, problem: String| LogError::InvalidRecord { path: path.into(), record, problem };
+    let mut kept = LogContents::default();
     for (number, payload) in payloads.iter().enumerate() {
-        let record = Record::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
+        let record = WalRecord::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
         if number == 0 {
             kept.snapshot = record.snapshot;
         }
@@ -287,15 +285,15 @@ mod tests {
         Persist { entries, hard_state: hard_state.map(<[u8]>::to_vec), ..Persist::default() }
     }
 
-    fn reopened(log: Log, directory: &Path) -> (Log, Recovered) {
+    fn reopened(log: RaftLog, directory: &Path) -> (RaftLog, Recovered) {
         drop(log);
-        Log::open(directory).unwrap()
+        RaftLog::open(directory).unwrap()
     }
 
     #[test]
-    fn everything_is_found_again() {
+    fn reopen_recovers_entries_and_hard_state() {
         let directory = tempfile::tempdir().unwrap();
-        let (log, nothing) = Log::open(directory.path()).unwrap();
+        let (log, nothing) = RaftLog::open(directory.path()).unwrap();
         assert!(nothing.snapshot.is_none() && nothing.entries.is_empty() && nothing.hard_state.is_none());
         let (mut log, _) = reopened(log, directory.path());
         log.save(append(entries(2..=4, 1), None)).unwrap();
@@ -306,9 +304,9 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_the_vote_and_the_tail() {
+    fn compaction_keeps_vote_and_tail() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(append(entries(2..=9, 1), Some(b"vote"))).unwrap();
         let snapshot = Some(b"state".to_vec().into());
         log.save(Persist { snapshot, first_kept: Some(8), ..Persist::default() }).unwrap();
@@ -324,57 +322,57 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_named_and_left_untouched() {
+    fn unsupported_format_is_reported_and_untouched() {
         let directory = tempfile::tempdir().unwrap();
         let files = ["raft.log", "snapshot-3"].map(|name| directory.path().join(name));
         files.iter().for_each(|file| std::fs::write(file, "DRAYWAL1 and more").unwrap());
-        let error = Log::open(directory.path()).unwrap_err().to_string();
+        let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("DRAYWAL1") && error.contains("DRAYWAL2"), "{error}");
         assert!(files.iter().all(|file| std::fs::read(file).unwrap() == b"DRAYWAL1 and more"));
     }
 
     #[test]
-    fn an_incomplete_directory_keeps_its_snapshot() {
+    fn incomplete_directory_keeps_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
         drop(log);
         std::fs::rename(path("snapshot-1"), path("snapshot-2")).unwrap();
-        assert!(matches!(Log::open(directory.path()), Err(LogError::Snapshot(_))));
+        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Snapshot(_))));
         std::fs::remove_file(path("raft.log")).unwrap();
-        assert!(matches!(Log::open(directory.path()), Err(LogError::Incomplete { .. })));
+        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Incomplete { .. })));
         assert!(path("snapshot-2").exists() && !path("raft.log").exists());
     }
 
     #[test]
-    fn one_process_at_a_time() {
+    fn directory_is_locked_exclusively() {
         let directory = tempfile::tempdir().unwrap();
-        let _log = Log::open(directory.path()).unwrap();
-        assert!(matches!(Log::open(directory.path()), Err(LogError::InUse { .. })));
+        let _log = RaftLog::open(directory.path()).unwrap();
+        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::InUse { .. })));
     }
 
     #[test]
-    fn a_damaged_snapshot_is_an_error_that_names_it() {
+    fn corrupt_snapshot_error_names_file() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(Persist { snapshot: Some(vec![1; 5000].into()), ..Persist::default() }).unwrap();
         drop(log);
         let path = directory.path().join("snapshot-1");
         let mut bytes = std::fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        let error = Log::open(directory.path()).unwrap_err().to_string();
+        let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("snapshot-1 is corrupt"), "{error}");
     }
 
     #[test]
-    fn a_gap_is_an_error() {
+    fn index_gap_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(append(entries([2, 5], 1), None)).unwrap();
         drop(log);
-        let error = Log::open(directory.path()).unwrap_err().to_string();
+        let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("record 1"), "{error}");
     }
 }

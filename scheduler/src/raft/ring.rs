@@ -4,11 +4,11 @@ use scheduler_core::Change;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Maximum number of changes retained in the ring buffer.
-const KEPT: usize = 100_000;
+const RING_CAPACITY: usize = 100_000;
 
 /// A ring buffer of which objects changed at which log index, oldest first.
 #[derive(Debug, Default)]
-pub struct Ring {
+pub struct ChangeRing {
     /// Changes up to and including this index are no longer available.
     floor: u64,
     changes: VecDeque<(u64, Change)>,
@@ -22,16 +22,16 @@ pub struct Compacted {
     pub floor: u64,
 }
 
-impl Ring {
+impl ChangeRing {
     /// Creates an empty ring that covers the changes after index `floor`.
-    pub fn new(floor: u64) -> Ring {
-        Ring { floor, changes: VecDeque::new() }
+    pub fn new(floor: u64) -> ChangeRing {
+        ChangeRing { floor, changes: VecDeque::new() }
     }
 
     /// Records the changes made by the log entry at `index`.
     pub fn push(&mut self, index: u64, changes: impl IntoIterator<Item = Change>) {
         self.changes.extend(changes.into_iter().map(|change| (index, change)));
-        while self.changes.len() > KEPT {
+        while self.changes.len() > RING_CAPACITY {
             if let Some((forgotten, _)) = self.changes.pop_front() {
                 self.floor = forgotten;
             }
@@ -56,8 +56,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_found_and_what_is_not_is_said() {
-        let mut ring = Ring::new(10);
+    fn returns_retained_changes_or_compacted() {
+        let mut ring = ChangeRing::new(10);
         ring.push(11, [Change::Event(1), Change::Event(2)]);
         ring.push(12, [Change::Event(2)]);
         assert_eq!(ring.after(9), Err(Compacted { floor: 10 }));
@@ -67,11 +67,11 @@ mod tests {
     }
 
     #[test]
-    fn an_index_of_which_half_is_forgotten_is_forgotten() {
-        let mut ring = Ring::new(0);
+    fn partially_evicted_index_is_compacted() {
+        let mut ring = ChangeRing::new(0);
         ring.push(1, [Change::Event(0), Change::Event(1)]);
-        ring.push(2, (2..=KEPT as u64).map(Change::Event));
+        ring.push(2, (2..=RING_CAPACITY as u64).map(Change::Event));
         assert_eq!(ring.after(0), Err(Compacted { floor: 1 }));
-        assert_eq!(ring.after(1).unwrap().len(), KEPT - 1);
+        assert_eq!(ring.after(1).unwrap().len(), RING_CAPACITY - 1);
     }
 }

@@ -17,7 +17,7 @@ pub enum SnapshotError {
     Io(#[from] WalError),
     /// The snapshot file is corrupt.
     #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
-    Damaged {
+    Corrupt {
         path: PathBuf,
         /// The integrity check that failed.
         problem: String,
@@ -30,15 +30,15 @@ fn path_of(directory: &Path, number: u64) -> PathBuf {
 
 /// A snapshot written to a temporary file, which has no sequence number yet.
 #[derive(Debug)]
-pub struct Staged {
+pub struct StagedSnapshot {
     path: PathBuf,
     snapshot: Arc<Vec<u8>>,
 }
 
-impl Staged {
+impl StagedSnapshot {
     /// Compresses a snapshot and syncs it to a temporary file. This can be slow, and may run on another
     /// thread than the log's owner.
-    pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<Staged, SnapshotError> {
+    pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, SnapshotError> {
         let path = directory.join(format!("{PREFIX}{:08x}.new", crc32fast::hash(snapshot)));
         let packed =
             zstd::encode_all(snapshot.as_slice(), 1).map_err(|cause| io_error("compress", &path, cause))?;
@@ -50,7 +50,7 @@ impl Staged {
             file.sync_all()
         };
         write().map_err(|cause| io_error("write", &path, cause))?;
-        Ok(Staged { path, snapshot: snapshot.clone() })
+        Ok(StagedSnapshot { path, snapshot: snapshot.clone() })
     }
 
     /// Returns whether this file was written from the same `Arc` as `snapshot`. Equal contents are not
@@ -60,7 +60,7 @@ impl Staged {
     }
 
     /// Durably renames the staged file to its final name with sequence number `number`.
-    pub fn name(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
+    pub fn commit(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
         let path = path_of(directory, number);
         std::fs::rename(&self.path, &path).map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
         Ok(sync_directory_of(&path)?)
@@ -71,7 +71,7 @@ impl Staged {
 pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, SnapshotError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
-    unpack(&bytes).map_err(|problem| SnapshotError::Damaged { path, problem })
+    unpack(&bytes).map_err(|problem| SnapshotError::Corrupt { path, problem })
 }
 
 fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {

@@ -17,13 +17,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 /// Maximum number of frames queued per peer.
-const QUEUE: usize = 1024;
+const PEER_QUEUE_LEN: usize = 1024;
 /// Maximum number of frames buffered in a stream. Kept small, because they are lost when the stream breaks.
-const IN_FLIGHT: usize = 64;
+const STREAM_BUFFER_LEN: usize = 64;
 /// Delay between attempts to connect to a peer.
-const PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of a Raft frame. A whole snapshot must fit into one frame.
-pub const FRAME_MAX: usize = 512 << 20;
+pub const FRAME_BYTES_MAX: usize = 512 << 20;
 
 /// A delivery event on the link to a peer, with the peer's Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum LinkEvent {
 
 /// A Raft message to send to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outgoing {
+pub struct OutgoingMessage {
     /// The peer's Raft ID.
     pub to: u64,
     /// The encoded Raft message.
@@ -50,14 +50,14 @@ pub struct Outgoing {
 /// The links to all Raft peers. Dropping the transport closes them.
 #[derive(Debug)]
 pub struct Transport {
-    queues: BTreeMap<u64, mpsc::Sender<Outgoing>>,
+    queues: BTreeMap<u64, mpsc::Sender<OutgoingMessage>>,
 }
 
 impl Transport {
     /// Starts one link per channel. Each link reports delivery events to `events`.
     pub fn start(channels: BTreeMap<u64, Channel>, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
         let link = |(id, channel)| {
-            let (queue, frames) = mpsc::channel(QUEUE);
+            let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
             tokio::spawn(Link { id, channel, frames, events: events.clone() }.run());
             (id, queue)
         };
@@ -65,7 +65,7 @@ impl Transport {
     }
 
     /// Queues a message for its peer. Returns an event if the message was dropped immediately.
-    pub fn send(&self, message: Outgoing) -> Option<LinkEvent> {
+    pub fn send(&self, message: OutgoingMessage) -> Option<LinkEvent> {
         let (to, is_snapshot) = (message.to, message.is_snapshot);
         match self.queues.get(&to)?.try_send(message) {
             Ok(()) => None,
@@ -78,7 +78,7 @@ impl Transport {
 struct Link {
     id: u64,
     channel: Channel,
-    frames: mpsc::Receiver<Outgoing>,
+    frames: mpsc::Receiver<OutgoingMessage>,
     events: mpsc::UnboundedSender<LinkEvent>,
 }
 
@@ -87,15 +87,15 @@ impl Link {
         while let Some(first) = self.frames.recv().await {
             self.stream(first).await;
             self.report(LinkEvent::Unreachable(self.id));
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             self.drop_queue();
         }
     }
 
     /// Sends frames until the stream breaks or this scheduler shuts down.
-    async fn stream(&mut self, first: Outgoing) {
-        let (sender, receiver) = mpsc::channel(IN_FLIGHT);
-        let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_MAX);
+    async fn stream(&mut self, first: OutgoingMessage) {
+        let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
+        let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);
         let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
         while let Some(frame) = next.take() {
@@ -115,7 +115,7 @@ impl Link {
         call.abort();
     }
 
-    async fn forward(&self, frame: Outgoing, sender: &mpsc::Sender<RaftFrame>) -> bool {
+    async fn forward(&self, frame: OutgoingMessage, sender: &mpsc::Sender<RaftFrame>) -> bool {
         let sent = sender.send(RaftFrame { message: frame.bytes.into() }).await.is_ok();
         if frame.is_snapshot {
             let event = if sent { LinkEvent::SnapshotSent } else { LinkEvent::SnapshotLost };

@@ -18,9 +18,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const MAGIC: [u8; 8] = *b"DRAYWAL2";
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 /// Number of bytes preallocated at a time. Small in tests, which create many files.
-const RESERVE: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
+const PREALLOCATE_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// An open write-ahead log file.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Wal {
     /// File offset of the next frame.
     end: u64,
     /// File offset up to which space is preallocated.
-    filled: u64,
+    allocated: u64,
     sequence: u64,
     buffer: Vec<u8>,
 }
@@ -39,10 +39,10 @@ pub struct Wal {
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     /// A file system operation failed.
-    #[error("failed to {doing} {path}")]
+    #[error("failed to {operation} {path}")]
     Io {
         /// The operation that failed, as a verb.
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         cause: io::Error,
@@ -53,7 +53,7 @@ pub enum WalError {
         data_dir. Nothing was changed",
         String::from_utf8_lossy(&MAGIC)
     )]
-    Foreign {
+    UnsupportedFormat {
         path: PathBuf,
         /// The file's first bytes.
         found: String,
@@ -63,7 +63,7 @@ pub enum WalError {
         "{path} is corrupt at byte {offset}: frame {sequence} fails its checksum although later frames are \
         intact, so acknowledged writes are lost; restore the file from a backup, or replace this scheduler"
     )]
-    Damaged {
+    Corrupt {
         path: PathBuf,
         /// Byte offset of the corrupt frame.
         offset: u64,
@@ -72,14 +72,11 @@ pub enum WalError {
     },
     /// A frame is larger than the format allows.
     #[error("a record of {bytes} bytes is too large for {path}")]
-    TooLarge {
-        path: PathBuf,
-        bytes: usize,
-    },
+    TooLarge { path: PathBuf, bytes: usize },
 }
 
 /// The result of [`Wal::open`].
-pub struct Opened {
+pub struct OpenedWal {
     /// The WAL, ready for appending.
     pub wal: Wal,
     /// Every intact frame's payload, in order.
@@ -94,7 +91,7 @@ impl Wal {
         let new = path.with_extension("new");
         let open = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
         let file = open.map_err(|cause| io_error("create", &new, cause))?;
-        let mut wal = Wal { file, path: new.clone(), end: 0, filled: 0, sequence: 0, buffer: Vec::new() };
+        let mut wal = Wal { file, path: new.clone(), end: 0, allocated: 0, sequence: 0, buffer: Vec::new() };
         wal.write(&MAGIC)?;
         wal.append(first)?;
         std::fs::rename(&new, path).map_err(|cause| io_error("rename the new WAL to", path, cause))?;
@@ -107,17 +104,17 @@ impl Wal {
     ///
     /// # Errors
     /// Fails if the file is unreadable, has an unsupported format, or is corrupt.
-    pub fn open(path: &Path) -> Result<Opened, WalError> {
+    pub fn open(path: &Path) -> Result<OpenedWal, WalError> {
         let bytes = std::fs::read(path).map_err(|cause| io_error("read", path, cause))?;
         if bytes.get(..MAGIC.len()) != Some(&MAGIC) {
             let found = String::from_utf8_lossy(&bytes[..bytes.len().min(MAGIC.len())]).into_owned();
-            return Err(WalError::Foreign { path: path.into(), found });
+            return Err(WalError::UnsupportedFormat { path: path.into(), found });
         }
         let scan = scan(&bytes);
         if let Scan { broken: Some(offset), sequence, .. } = scan
             && has_later_frame(&bytes[offset..], sequence)
         {
-            return Err(WalError::Damaged { path: path.into(), offset: offset as u64, sequence });
+            return Err(WalError::Corrupt { path: path.into(), offset: offset as u64, sequence });
         }
         let open = OpenOptions::new().read(true).write(true).open(path);
         let file = open.map_err(|cause| io_error("open", path, cause))?;
@@ -125,13 +122,13 @@ impl Wal {
             file,
             path: path.into(),
             end: scan.end as u64,
-            filled: bytes.len() as u64,
+            allocated: bytes.len() as u64,
             sequence: scan.sequence,
             buffer: Vec::new(),
         };
         let torn = scan.broken.is_some();
-        let wal = if torn { wal.cut()? } else { wal };
-        Ok(Opened { wal, payloads: scan.payloads, torn })
+        let wal = if torn { wal.truncate_torn_tail()? } else { wal };
+        Ok(OpenedWal { wal, payloads: scan.payloads, torn })
     }
 
     /// Appends one frame and syncs it to disk.
@@ -160,8 +157,8 @@ impl Wal {
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), WalError> {
         let end = self.end + bytes.len() as u64;
-        if end > self.filled {
-            self.fill(bytes.len() + RESERVE)?;
+        if end > self.allocated {
+            self.preallocate(bytes.len() + PREALLOCATE_BYTES)?;
         }
         let written = self.file.write_all_at(bytes, self.end);
         written.map_err(|cause| io_error("write", &self.path, cause))?;
@@ -169,10 +166,10 @@ impl Wal {
         Ok(())
     }
 
-    fn fill(&mut self, length: usize) -> Result<(), WalError> {
-        let filled = self.file.write_all_at(&vec![0; length], self.filled);
+    fn preallocate(&mut self, length: usize) -> Result<(), WalError> {
+        let filled = self.file.write_all_at(&vec![0; length], self.allocated);
         filled.and_then(|()| self.file.sync_all()).map_err(|cause| io_error("extend", &self.path, cause))?;
-        self.filled += length as u64;
+        self.allocated += length as u64;
         Ok(())
     }
 
@@ -180,10 +177,10 @@ impl Wal {
         self.file.sync_data().map_err(|cause| io_error("sync", &self.path, cause))
     }
 
-    fn cut(mut self) -> Result<Wal, WalError> {
+    fn truncate_torn_tail(mut self) -> Result<Wal, WalError> {
         let cut = self.file.set_len(self.end).and_then(|()| self.file.sync_all());
         cut.map_err(|cause| io_error("truncate", &self.path, cause))?;
-        self.filled = self.end;
+        self.allocated = self.end;
         Ok(self)
     }
 }
@@ -195,8 +192,8 @@ pub fn sync_directory_of(path: &Path) -> Result<(), WalError> {
     synced.map_err(|cause| io_error("sync", directory, cause))
 }
 
-pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> WalError {
-    WalError::Io { doing, path: path.into(), cause }
+pub(super) fn io_error(operation: &'static str, path: &Path, cause: io::Error) -> WalError {
+    WalError::Io { operation, path: path.into(), cause }
 }
 
 struct Scan {
@@ -215,7 +212,7 @@ fn scan(bytes: &[u8]) -> Scan {
         && sequence == scan.sequence
     {
         scan.payloads.push(payload.into());
-        scan.end += HEADER + payload.len();
+        scan.end += HEADER_BYTES + payload.len();
         scan.sequence += 1;
     }
     scan.broken = bytes[scan.end..].iter().any(|byte| *byte != 0).then_some(scan.end);
@@ -229,11 +226,11 @@ fn has_later_frame(bytes: &[u8], sequence: u64) -> bool {
     (1..=last).any(|offset| matches!(frame(&bytes[offset..]), Some((later, _)) if later > sequence))
 }
 
-fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER]> {
+fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER_BYTES]> {
     let length = u32::try_from(payload.len()).ok()?.to_le_bytes();
     let sequence = sequence.to_le_bytes();
     let crc = checksum(&sequence, &length, payload).to_le_bytes();
-    let mut header = [0; HEADER];
+    let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&sequence);
     header[8..12].copy_from_slice(&length);
     header[12..].copy_from_slice(&crc);
@@ -278,10 +275,10 @@ mod tests {
         std::fs::write(path, bytes).unwrap();
     }
 
-    const FRAME: usize = HEADER + 100;
+    const FRAME: usize = HEADER_BYTES + 100;
 
     #[test]
-    fn frames_are_found_again() {
+    fn reopen_recovers_frames() {
         let directory = tempfile::tempdir().unwrap();
         let path = written(directory.path(), 5);
         let mut opened = Wal::open(&path).unwrap();
@@ -291,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_last_frame_is_cut_off_wherever_it_was_torn() {
+    fn torn_last_frame_is_truncated_at_any_offset() {
         let directory = tempfile::tempdir().unwrap();
         let last = MAGIC.len() + 4 * FRAME;
         for kept in 1..FRAME {
@@ -305,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_file_is_a_torn_one() {
+    fn short_file_counts_as_torn_write() {
         let directory = tempfile::tempdir().unwrap();
         let path = written(directory.path(), 3);
         let cut = MAGIC.len() + 2 * FRAME + 7;
@@ -314,9 +311,9 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_intact_frames_is_an_error_that_says_where() {
+    fn mid_file_corruption_reports_offset() {
         let directory = tempfile::tempdir().unwrap();
-        for byte in [0, 8, 12, HEADER, FRAME - 1] {
+        for byte in [0, 8, 12, HEADER_BYTES, FRAME - 1] {
             let path = written(directory.path(), 5);
             change(&path, MAGIC.len() + FRAME + byte, |rest| rest[0] ^= 0x40);
             let error = Wal::open(&path).err().expect("corruption should be detected").to_string();
@@ -325,10 +322,10 @@ mod tests {
     }
 
     #[test]
-    fn another_file_is_refused() {
+    fn unsupported_format_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         std::fs::write(&path, "hello, world").unwrap();
-        assert!(matches!(Wal::open(&path), Err(WalError::Foreign { .. })));
+        assert!(matches!(Wal::open(&path), Err(WalError::UnsupportedFormat { .. })));
     }
 }

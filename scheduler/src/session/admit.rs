@@ -1,8 +1,8 @@
 //! Decides whether an agent may receive assignments from this scheduler's log. See
 //! [`scheduler_core::admission`].
 
-use super::Sessions;
-use crate::api::error::of_refusal;
+use super::SessionService;
+use crate::api::error::refusal_status;
 use crate::cluster::ReadError;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_proto::status::with_reason;
@@ -13,9 +13,9 @@ use tonic::{Code, Status};
 
 /// How long an agent is kept waiting while the leader collects the other nodes' log positions. Longer than
 /// the agent's retry delay, and shorter than its timeout.
-const ROLL_CALL_WAIT: Duration = Duration::from_millis(1_500);
+const ADMISSION_WAIT: Duration = Duration::from_millis(1_500);
 
-impl Sessions {
+impl SessionService {
     /// Succeeds once this scheduler is the leader, serves agents, and has the log position that the node has
     /// `seen`.
     pub(super) async fn admit(&self, node: &NodeName, seen: Option<LogPosition>) -> Result<(), Status> {
@@ -23,12 +23,12 @@ impl Sessions {
         let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
         match check() {
             // A follower's log may legitimately lag.
-            Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.note_refusal(node, None),
+            Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.record_rejection(node, None),
             Err(mismatch) => return Err(self.refuse(node, mismatch)),
         }
         handle.cluster_id().ok_or(ReadError::Uninitialized)?;
-        self.check_leads().await?;
-        let term = handle.standing().term;
+        self.ensure_leader().await?;
+        let term = handle.status().term;
         if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
             // Spawn a task, so that a node that cancels its RPC can't cause a hold without its position being
             // recorded.
@@ -36,11 +36,11 @@ impl Sessions {
             holding.await.map_err(|error| Status::internal(error.to_string()))??;
             return Err(self.refuse(node, mismatch));
         }
-        self.contacts.admission().note_answer(term, node);
+        self.contacts.admission().record_response(term, node);
         if handle.view(|state| state.identity().hold().is_some()) {
-            return Err(of_refusal(Refusal::ClusterOnHold));
+            return Err(refusal_status(Refusal::ClusterOnHold));
         }
-        let serving = timeout(ROLL_CALL_WAIT, self.contacts.until_serving()).await;
+        let serving = timeout(ADMISSION_WAIT, self.contacts.until_serving()).await;
         serving.map_err(|_| {
             Status::unavailable("the leader is waiting for the other nodes to report their log positions")
         })
@@ -49,19 +49,19 @@ impl Sessions {
     /// Puts the cluster on hold because a node has seen a later log position than the leader has.
     async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
         // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost entries.
-        self.cluster.read_index_here().await?;
-        if self.contacts.admission().has_answered(term, &node) {
+        self.cluster.local_read_index().await?;
+        if self.contacts.admission().has_responded(term, &node) {
             return Ok(());
         }
         let op = Op::HoldCluster { node: node.clone(), seen };
-        self.cluster.propose_here(Command::new(0, op)).await?.result.map_err(of_refusal)?;
-        self.contacts.admission().note_answer(term, &node);
+        self.cluster.propose_local(Command::new(0, op)).await?.result.map_err(refusal_status)?;
+        self.contacts.admission().record_response(term, &node);
         tracing::error!(%node, "the cluster is on hold: {}; see docs/recovery.md", LogMismatch::Behind { seen });
         Ok(())
     }
 
     fn refuse(&self, node: &NodeName, mismatch: LogMismatch) -> Status {
-        self.cluster.note_refusal(node, Some(mismatch.to_string()));
+        self.cluster.record_rejection(node, Some(mismatch.to_string()));
         with_reason(Code::FailedPrecondition, "LogMismatch", mismatch.to_string())
     }
 }

@@ -1,23 +1,23 @@
 //! The event loop of one agent session, which runs until either side disconnects.
 
-use super::Sessions;
-use super::reports::Waiting;
-use crate::api::error::of_refusal;
+use super::SessionService;
+use super::reports::PendingReports;
+use crate::api::error::refusal_status;
 use crate::cluster::{Cluster, ProposeError};
-use crate::contacts::{Calls, Contacts};
-use crate::raft::host::{Applied, NotServed};
-use crate::transfers::Transfers;
+use crate::raft::host::{AppliedCommand, RaftRequestError};
+use crate::session_registry::{SessionRegistry, SessionSignals};
+use crate::transfers::ProgressTracker;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
-use dray_proto::convert::{Invalid, histories_to_wire, report_from_wire};
+use dray_proto::convert::{ValidationError, histories_to_wire, report_from_wire};
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use scheduler_core::apply::{drop_foreign, is_known};
-use scheduler_core::assignment::{assignment_with, lacks_images, news};
-use scheduler_core::liveness::Beat;
-use scheduler_core::{Command, Level, State};
+use scheduler_core::apply::{drop_foreign, is_redundant};
+use scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
+use scheduler_core::liveness::HeartbeatAction;
+use scheduler_core::{ClusterVersion, Command, State};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -25,49 +25,49 @@ use tonic::{Status, Streaming};
 use wire::agent_message::Message::{Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
-type Answer = Result<wire::SchedulerMessage, Status>;
-type Queue = mpsc::Sender<Answer>;
+type SessionResponse = Result<wire::SchedulerMessage, Status>;
+type ResponseSender = mpsc::Sender<SessionResponse>;
 
 /// Interval for recomputing the assignment while the node lacks an image, because changes to an image's
 /// holders trigger no notification.
-const LOOK: Duration = Duration::from_secs(2);
+const IMAGE_SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of in-flight report proposals per node, including urgent ones.
 const PROPOSALS_MAX: usize = 16;
 
 /// The state of one agent session.
-pub(super) struct Attached {
+pub(super) struct ActiveSession {
     name: NodeName,
     session: u64,
     /// The cluster version when the agent attached. The agent must reattach when the version rises, because
     /// an older version may have ignored parts of its `Hello`.
-    level: Level,
+    level: ClusterVersion,
     cluster: Cluster,
-    contacts: Contacts,
-    transfers: Transfers,
-    queue: Queue,
+    contacts: SessionRegistry,
+    transfers: ProgressTracker,
+    queue: ResponseSender,
     /// The assignment last sent to the agent. `None` until the first full assignment is sent.
     sent: Option<Assignment>,
     /// Whether the agent has yet to fetch an image.
     lacks_images: bool,
-    waiting: Waiting,
+    pending_reports: PendingReports,
     /// In-flight proposals of this node's reports.
-    proposals: FuturesUnordered<BoxFuture<'static, Result<Applied, ProposeError>>>,
+    proposals: FuturesUnordered<BoxFuture<'static, Result<AppliedCommand, ProposeError>>>,
     /// The heartbeat that is waiting for a quorum to confirm leadership.
-    confirming: FuturesUnordered<BoxFuture<'static, Result<u64, NotServed>>>,
+    confirming: FuturesUnordered<BoxFuture<'static, Result<u64, RaftRequestError>>>,
     /// Sequence number of the latest heartbeat whose confirmation hasn't started.
     unconfirmed: Option<u64>,
 }
 
 /// The error to send to the agent when its session ends, or `None` if the agent disconnected.
-type Ended = Option<Status>;
+type SessionEnd = Option<Status>;
 
-impl Attached {
+impl ActiveSession {
     pub(super) fn new(
-        (name, session, level): (NodeName, u64, Level),
-        Sessions { cluster, contacts, transfers }: Sessions,
-        queue: Queue,
-    ) -> Attached {
-        Attached {
+        (name, session, level): (NodeName, u64, ClusterVersion),
+        SessionService { cluster, contacts, transfers }: SessionService,
+        queue: ResponseSender,
+    ) -> ActiveSession {
+        ActiveSession {
             name,
             session,
             level,
@@ -77,15 +77,15 @@ impl Attached {
             queue,
             sent: None,
             lacks_images: false,
-            waiting: Waiting::default(),
+            pending_reports: PendingReports::default(),
             proposals: FuturesUnordered::new(),
             confirming: FuturesUnordered::new(),
             unconfirmed: None,
         }
     }
 
-    pub(super) async fn run(mut self, messages: Streaming<wire::AgentMessage>, calls: Calls) {
-        let ended = self.serve(messages, calls).await;
+    pub(super) async fn run(mut self, messages: Streaming<wire::AgentMessage>, signals: SessionSignals) {
+        let ended = self.serve(messages, signals).await;
         tracing::info!(node = %self.name, reason = ended.as_ref().map(Status::message), "agent detached");
         if let Some(status) = ended {
             // Sending fails only if the agent has disconnected.
@@ -93,30 +93,34 @@ impl Attached {
         }
     }
 
-    async fn serve(&mut self, mut messages: Streaming<wire::AgentMessage>, mut calls: Calls) -> Ended {
+    async fn serve(
+        &mut self,
+        mut messages: Streaming<wire::AgentMessage>,
+        mut signals: SessionSignals,
+    ) -> SessionEnd {
         let mut changed = true;
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut refresh = interval(IMAGE_SOURCE_REFRESH_INTERVAL);
+        refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let queue = self.queue.clone();
             // Cancel safe: only the first arm could lose data, and tonic buffers a partially read message.
             tokio::select! {
                 message = messages.message() => match message {
-                    Ok(Some(message)) => if let Err(status) = self.take(message) { return Some(status) },
+                    Ok(Some(message)) => if let Err(status) = self.handle_message(message) { return Some(status) },
                     Ok(None) | Err(_) => return None,
                 },
                 Some(result) = self.proposals.next() => {
-                    if let Err(status) = landed(result) { return Some(status) }
+                    if let Err(status) = check_proposal(result) { return Some(status) }
                 }
                 Some(confirmed) = self.confirming.next() => self.acknowledge(confirmed),
-                () = calls.news.notified(), if !changed => changed = true,
-                _ = looks.tick(), if self.lacks_images && !changed => changed = true,
+                () = signals.changed.notified(), if !changed => changed = true,
+                _ = refresh.tick(), if self.lacks_images && !changed => changed = true,
                 permit = queue.reserve(), if changed => {
                     let Ok(permit) = permit else { return None };
                     changed = false;
                     if let Some(message) = self.next_assignment() { permit.send(Ok(message)) }
                 }
-                _ = &mut calls.ended => return Some(self.superseded()),
+                _ = &mut signals.ended => return Some(self.superseded()),
                 () = queue.closed() => return None,
             }
             self.propose_reports();
@@ -124,34 +128,34 @@ impl Attached {
         }
     }
 
-    fn take(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
+    fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
         match message.message {
-            Some(Report(report)) => Ok(self.waiting.add(report)?),
-            Some(Heartbeat(_)) if self.cluster.handle().view(State::level) > self.level => {
+            Some(Report(report)) => Ok(self.pending_reports.add(report)?),
+            Some(Heartbeat(_)) if self.cluster.handle().view(State::cluster_version) > self.level => {
                 Err(self.superseded())
             }
             Some(Heartbeat(wire::Heartbeat { sequence, generation })) => {
                 match self.contacts.heartbeat(&self.name, self.session, generation) {
-                    Beat::Acknowledge => {
+                    HeartbeatAction::Acknowledge => {
                         self.unconfirmed = Some(sequence);
                         Ok(())
                     }
-                    Beat::Close => Err(self.superseded()),
+                    HeartbeatAction::Close => Err(self.superseded()),
                 }
             }
-            Some(Progress(progress)) => self.note_progress(progress),
+            Some(Progress(progress)) => self.record_progress(progress),
             Some(Usage(report)) => {
-                self.note_usage(&report);
+                self.record_usage(&report);
                 Ok(())
             }
-            Some(Hello(_)) => Err(Invalid::field("hello", "must be sent only once").into()),
-            None => Err(Invalid::field("message", "is required").into()),
+            Some(Hello(_)) => Err(ValidationError::field("hello", "must be sent only once").into()),
+            None => Err(ValidationError::field("message", "is required").into()),
         }
     }
 
     /// Records the node's resource usage, and sends the node the usage histories of tasks that migrated to
     /// it.
-    fn note_usage(&self, report: &wire::UsageReport) {
+    fn record_usage(&self, report: &wire::UsageReport) {
         let handle = self.cluster.handle();
         let (own, now_ms) = handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
         // Ignore a report with far more entries than the node has tasks, to bound memory and CPU use.
@@ -172,17 +176,17 @@ impl Attached {
     }
 
     /// Records migration progress from the responsible node: the source, or the target during post-copy.
-    fn note_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
+    fn record_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
         for progress in progress.migrations {
             let (id, progress) = progress.try_into()?;
             let sends = self.cluster.handle().view(|state| {
                 state.migration(id).is_some_and(|m| {
-                    let tells = if m.lends() { &m.target } else { &m.source };
-                    *tells == self.name && m.has_progress()
+                    let reporter = if m.is_postcopy_pending() { &m.target } else { &m.source };
+                    *reporter == self.name && m.has_progress()
                 })
             });
             if sends {
-                self.transfers.note(id, progress);
+                self.transfers.record(id, progress);
             }
         }
         Ok(())
@@ -191,7 +195,7 @@ impl Attached {
     /// Returns the error that makes the agent reattach: the leader changed, the node was declared lost, the
     /// agent opened a newer session, or the cluster version rose.
     fn superseded(&self) -> Status {
-        if self.cluster.handle().standing().leads {
+        if self.cluster.handle().status().is_leader {
             Status::aborted("the session has ended; attach again")
         } else {
             not_leader(self.cluster.leader_address().as_deref())
@@ -202,16 +206,16 @@ impl Attached {
         if self.proposals.len() >= PROPOSALS_MAX {
             return;
         }
-        let under_way = !self.proposals.is_empty();
-        let Some(mut op) = self.waiting.take(&self.name, self.session, under_way) else { return };
+        let in_flight = !self.proposals.is_empty();
+        let Some(mut op) = self.pending_reports.take(&self.name, self.session, in_flight) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
         // Skip a redundant report only if no proposal is in flight, since that proposal may still change the
         // state.
-        if !under_way && self.cluster.handle().view(|state| is_known(state, &op)) {
+        if !in_flight && self.cluster.handle().view(|state| is_redundant(state, &op)) {
             return;
         }
         let cluster = self.cluster.clone();
-        self.proposals.push(Box::pin(async move { cluster.propose_here(Command::new(0, op)).await }));
+        self.proposals.push(Box::pin(async move { cluster.propose_local(Command::new(0, op)).await }));
     }
 
     /// Starts a leadership confirmation for the latest heartbeat, after that heartbeat's arrival. Only one
@@ -231,7 +235,7 @@ impl Attached {
 
     /// Acknowledges a confirmed heartbeat. If the confirmation failed or the queue is full, sends nothing,
     /// which is always safe.
-    fn acknowledge(&self, confirmed: Result<u64, NotServed>) {
+    fn acknowledge(&self, confirmed: Result<u64, RaftRequestError>) {
         if let Ok(sequence) = confirmed {
             let message = Message::HeartbeatAck(wire::HeartbeatAck { sequence });
             let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message: Some(message) }));
@@ -241,10 +245,10 @@ impl Attached {
     /// Returns the next assignment message for the agent: the full assignment first, then diffs. `None` if
     /// nothing changed.
     fn next_assignment(&mut self) -> Option<wire::SchedulerMessage> {
-        let duties = self.contacts.duties();
+        let checkpoint_assignments = self.contacts.checkpoint_assignments();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {
-            let next = assignment_with(state, &self.name, &duties);
-            let diff = self.sent.as_ref().map(|sent| news(state, sent, &next));
+            let next = assignment_with(state, &self.name, &checkpoint_assignments);
+            let diff = self.sent.as_ref().map(|sent| diff_to_send(state, sent, &next));
             let lacks_images = lacks_images(state, &self.name, &next);
             (next, diff, lacks_images)
         });
@@ -260,6 +264,6 @@ impl Attached {
 
 /// Checks the result of a report proposal. An error ends the session, because the report may be lost; the
 /// agent reports everything again when it reattaches.
-fn landed(result: Result<Applied, ProposeError>) -> Result<(), Status> {
-    result?.result.map(|_| ()).map_err(of_refusal)
+fn check_proposal(result: Result<AppliedCommand, ProposeError>) -> Result<(), Status> {
+    result?.result.map(|_| ()).map_err(refusal_status)
 }

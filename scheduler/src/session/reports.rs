@@ -4,12 +4,12 @@
 //! entries. Reports that a frozen task waits for are proposed immediately.
 
 use dray_model::assignment::{
-    CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport,
+    CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport,
 };
 use dray_model::event::shorten;
 use dray_model::migration::Milestone;
 use dray_model::{NodeName, VolumeDir};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::Op;
@@ -17,7 +17,7 @@ use scheduler_core::Op;
 /// Maximum number of image reports per log entry. Far more than any node has.
 const IMAGES_MAX: usize = 10_000;
 /// Maximum total size of pending reports. A node that exceeds it loses its session.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const PENDING_BYTES_MAX: usize = 8 << 20;
 /// Length to which status messages from a node are truncated.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Length to which the failure reason of a migration or checkpoint is truncated. The reason includes the tail
@@ -30,50 +30,55 @@ const WARNINGS_MAX: usize = 100;
 
 /// One node's reports that have not been proposed yet.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct PendingReports {
     tasks: Vec<TaskReport>,
     migrations: Vec<MigrationReport>,
     images: Vec<ImageReport>,
     checkpoints: Vec<CheckpointReport>,
     all_checkpoints: bool,
     discarded_volumes: Vec<VolumeDir>,
-    copies: Vec<CopyReport>,
+    copies: Vec<ReplicaReport>,
     disk_pressure: Option<bool>,
     urgent: bool,
     warnings: Vec<(String, String)>,
     bytes: usize,
 }
 
-impl Waiting {
+impl PendingReports {
     /// Validates a report from the agent and adds it to the batch.
     ///
     /// # Errors
     /// Returns the invalid field. The batch is then unchanged.
-    pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), Invalid> {
-        shorten_texts(&mut report);
+    pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), ValidationError> {
+        truncate_texts(&mut report);
         let bytes = self.bytes + report.encoded_len();
-        if bytes > WAITING_BYTES_MAX {
-            return Err(Invalid::field(
+        if bytes > PENDING_BYTES_MAX {
+            return Err(ValidationError::field(
                 "report",
-                format!("pending reports exceed {WAITING_BYTES_MAX} bytes"),
+                format!("pending reports exceed {PENDING_BYTES_MAX} bytes"),
             ));
         }
         let tasks = report.tasks.into_iter().map(TaskReport::try_from).collect::<Result<Vec<_>, _>>()?;
         let migrations = report.migrations.into_iter().map(MigrationReport::try_from);
         let mut migrations = migrations.collect::<Result<Vec<_>, _>>()?;
-        migrations.iter_mut().for_each(|report| report.figures.bound());
+        migrations.iter_mut().for_each(|report| report.stats.bound());
         let checkpoints = report.checkpoints.into_iter().map(CheckpointReport::try_from);
         let checkpoints = checkpoints.collect::<Result<Vec<_>, _>>()?;
         let images = report.images.into_iter().map(ImageReport::try_from).collect::<Result<Vec<_>, _>>()?;
         if self.images.len() + images.len() > IMAGES_MAX {
-            return Err(Invalid::field("images", format!("exceeds the limit of {IMAGES_MAX} images")));
+            return Err(ValidationError::field(
+                "images",
+                format!("exceeds the limit of {IMAGES_MAX} images"),
+            ));
         }
         let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
-        let discarded = discarded.map_err(|error| Invalid::field("discarded_volumes", error.to_string()))?;
-        let copies = report.copies.into_iter().map(CopyReport::try_from).collect::<Result<Vec<_>, _>>()?;
-        self.urgent |= migrations.iter().any(|report| holds_up_a_task(&report.milestone));
-        self.urgent |= checkpoints.iter().any(|report| may_hold_up_a_task(&report.news));
+        let discarded =
+            discarded.map_err(|error| ValidationError::field("discarded_volumes", error.to_string()))?;
+        let copies =
+            report.replicas.into_iter().map(ReplicaReport::try_from).collect::<Result<Vec<_>, _>>()?;
+        self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
+        self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
         self.warnings.extend(report.warnings.into_iter().map(|warning| (warning.reason, warning.message)));
         self.warnings.truncate(WARNINGS_MAX);
@@ -90,8 +95,8 @@ impl Waiting {
 
     /// Takes the batch as one command. Returns `None` if the batch is empty, or if a proposal is in flight
     /// and nothing is urgent.
-    pub(super) fn take(&mut self, node: &NodeName, session: u64, under_way: bool) -> Option<Op> {
-        if under_way && !self.urgent {
+    pub(super) fn take(&mut self, node: &NodeName, session: u64, in_flight: bool) -> Option<Op> {
+        if in_flight && !self.urgent {
             return None;
         }
         // Warnings use a separate command and go last, because a frozen task may be waiting for the other
@@ -102,7 +107,7 @@ impl Waiting {
             let node = node.clone();
             return (!warnings.is_empty()).then_some(Op::RecordWarnings { node, session, warnings });
         }
-        let waiting = std::mem::replace(self, Waiting { warnings, ..Waiting::default() });
+        let waiting = std::mem::replace(self, PendingReports { warnings, ..PendingReports::default() });
         Some(Op::Report {
             node: node.clone(),
             session,
@@ -112,7 +117,7 @@ impl Waiting {
             checkpoints: waiting.checkpoints,
             all_checkpoints: waiting.all_checkpoints,
             discarded_volumes: waiting.discarded_volumes,
-            copies: waiting.copies,
+            replicas: waiting.copies,
             disk_pressure: waiting.disk_pressure,
         })
     }
@@ -130,33 +135,33 @@ impl Waiting {
 }
 
 /// Truncates all free-form text that would be stored in the replicated state.
-fn shorten_texts(report: &mut wire::Report) {
-    use wire::checkpoint_report::News;
+fn truncate_texts(report: &mut wire::Report) {
+    use wire::checkpoint_report::Event;
     report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
     report.migrations.iter_mut().for_each(|migration| shorten(&mut migration.failure, FAILURE_BYTES_MAX));
     for warning in &mut report.warnings {
         shorten(&mut warning.reason, REASON_BYTES_MAX);
         shorten(&mut warning.message, MESSAGE_BYTES_MAX);
     }
-    for copy in &mut report.copies {
-        if let Some(wire::copy_report::Outcome::Failure(reason)) = &mut copy.outcome {
+    for copy in &mut report.replicas {
+        if let Some(wire::replica_report::Outcome::Failure(reason)) = &mut copy.outcome {
             shorten(reason, MESSAGE_BYTES_MAX);
         }
     }
-    for news in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.news.as_mut()) {
-        match news {
-            News::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
-            News::Held(digest) => shorten(digest, DIGEST_BYTES_MAX),
-            News::Taken(taken) => {
+    for update in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.event.as_mut()) {
+        match update {
+            Event::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
+            Event::Held(digest) => shorten(digest, DIGEST_BYTES_MAX),
+            Event::Taken(taken) => {
                 taken.file.iter_mut().for_each(|file| shorten(&mut file.digest, DIGEST_BYTES_MAX))
             }
-            News::Dropped(_) => {}
+            Event::Dropped(_) => {}
         }
     }
 }
 
 /// Returns whether a task stays frozen until this milestone is committed to the Raft log.
-fn holds_up_a_task(milestone: &Milestone) -> bool {
+fn blocks_frozen_task(milestone: &Milestone) -> bool {
     match milestone {
         Milestone::Restored | Milestone::Failed { .. } => true,
         Milestone::Prepared
@@ -170,10 +175,10 @@ fn holds_up_a_task(milestone: &Milestone) -> bool {
 }
 
 /// Returns whether a task may stay frozen until this checkpoint event is committed to the Raft log.
-fn may_hold_up_a_task(news: &CheckpointNews) -> bool {
-    match news {
-        CheckpointNews::Taken { .. } => true,
-        CheckpointNews::Failed { .. } | CheckpointNews::Held { .. } | CheckpointNews::Dropped => false,
+fn may_block_frozen_task(event: &CheckpointEvent) -> bool {
+    match event {
+        CheckpointEvent::Taken { .. } => true,
+        CheckpointEvent::Failed { .. } | CheckpointEvent::Held { .. } | CheckpointEvent::Dropped => false,
     }
 }
 
@@ -192,72 +197,78 @@ mod tests {
     }
 
     #[test]
-    fn reports_wait_for_the_one_under_way_unless_a_task_is_frozen() {
+    fn reports_are_batched_unless_task_is_frozen() {
         let node = "node-1".parse().unwrap();
-        let mut waiting = Waiting::default();
+        let mut waiting = PendingReports::default();
         assert_eq!(waiting.take(&node, 7, false), None);
         waiting.add(milestone(wire::Milestone::Prepared)).unwrap();
         assert_eq!(waiting.take(&node, 7, true), None);
         waiting.add(milestone(wire::Milestone::Restored)).unwrap();
-        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else { panic!("expected a report") };
+        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else {
+            panic!("expected a report")
+        };
         assert_eq!(migrations.len(), 2);
         assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]
-    fn a_checkpoint_whose_task_may_be_frozen_goes_at_once() {
+    fn taken_checkpoint_is_urgent() {
         let node = "node-1".parse().unwrap();
-        let taken = wire::CheckpointTaken { file: Some(wire::CheckpointFile::default()), figures: None };
-        let report = |news| wire::Report {
-            checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), news: Some(news) }],
+        let taken = wire::CheckpointTaken { file: Some(wire::CheckpointFile::default()), stats: None };
+        let report = |update| wire::Report {
+            checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), event: Some(update) }],
             ..Default::default()
         };
-        let mut waiting = Waiting::default();
-        waiting.add(report(wire::checkpoint_report::News::Held("sha256:a".into()))).unwrap();
+        let mut waiting = PendingReports::default();
+        waiting.add(report(wire::checkpoint_report::Event::Held("sha256:a".into()))).unwrap();
         assert_eq!(waiting.take(&node, 7, true), None);
-        waiting.add(report(wire::checkpoint_report::News::Taken(taken))).unwrap();
-        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else { panic!("expected a report") };
+        waiting.add(report(wire::checkpoint_report::Event::Taken(taken))).unwrap();
+        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else {
+            panic!("expected a report")
+        };
         assert_eq!(checkpoints.len(), 2);
     }
 
     #[test]
-    fn that_a_node_has_no_checkpoint_at_all_is_said_once() {
+    fn empty_checkpoint_list_is_reported_once() {
         let node = "node-1".parse().unwrap();
-        let mut waiting = Waiting::default();
+        let mut waiting = PendingReports::default();
         waiting.add(wire::Report { all_checkpoints: true, ..Default::default() }).unwrap();
-        let said = waiting.take(&node, 7, false);
-        assert!(matches!(said, Some(Op::Report { all_checkpoints: true, .. })), "{said:?}");
+        let op = waiting.take(&node, 7, false);
+        assert!(matches!(op, Some(Op::Report { all_checkpoints: true, .. })), "{op:?}");
         assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]
-    fn a_long_reason_arrives_whole_and_a_flood_does_not() {
+    fn long_failure_is_kept_and_flood_is_rejected() {
         let failed = |failure: &str| {
             let mut report = milestone(wire::Milestone::Failed);
             report.migrations[0].failure = failure.into();
             report
         };
-        let (mut waiting, failure) = (Waiting::default(), "ü".repeat(4000));
+        let (mut waiting, failure) = (PendingReports::default(), "ü".repeat(4000));
         waiting.add(failed(&failure)).unwrap();
         assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
         assert_eq!(waiting.migrations[0].milestone, Milestone::Failed { failure });
     }
 
     #[test]
-    fn warnings_follow_the_report_and_are_bounded() {
-        let (node, mut waiting) = ("node-1".parse().unwrap(), Waiting::default());
+    fn warnings_go_last_and_are_bounded() {
+        let (node, mut waiting) = ("node-1".parse().unwrap(), PendingReports::default());
         let warnings = vec![wire::NodeWarning { reason: "Gap".into(), message: "found".into() }; 1000];
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(&node, 7, true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(&node, 7, true), None);
-        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else { panic!("expected warnings") };
+        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else {
+            panic!("expected warnings")
+        };
         assert_eq!(warnings.len(), WARNINGS_MAX);
         assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]
-    fn a_bad_report_adds_nothing() {
-        let mut waiting = Waiting::default();
+    fn invalid_report_adds_nothing() {
+        let mut waiting = PendingReports::default();
         assert!(waiting.add(milestone(wire::Milestone::Unspecified)).is_err());
         assert_eq!(waiting.take(&"node-1".parse().unwrap(), 7, false), None);
     }

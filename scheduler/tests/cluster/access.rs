@@ -1,7 +1,7 @@
 //! Tests of authentication, authorization and the API's transports.
 
-use crate::lab::{Lab, names, workload};
-use dray_proto::connect::Whom;
+use crate::lab::{TestCluster, workload, workload_names};
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{Credentials, Peer};
 use dray_proto::v1 as wire;
 use std::os::unix::fs::PermissionsExt;
@@ -14,8 +14,8 @@ use wire::raft_client::RaftClient;
 use wire::workloads_client::WorkloadsClient;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_and_strangers_have_no_api() {
-    let lab = Lab::start();
+async fn user_api_rejects_non_users() {
+    let lab = TestCluster::start();
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://scheduler/2"] {
         let mut client = WorkloadsClient::new(lab.channel_as(holder, leader));
@@ -25,18 +25,18 @@ async fn nodes_and_strangers_have_no_api() {
     let mut nameless = WorkloadsClient::new(lab.channel_as("https://example.org", leader));
     let refused = nameless.list(wire::ListRequest::default()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
-    let stranger = Lab::prepare(1, 500);
+    let stranger = TestCluster::prepare(1, 500);
     let files = stranger.certificate("dray://user/admin");
     let credentials = Credentials::load(&files).unwrap();
     let channel = credentials.channel(&lab.addresses[&leader].to_string()).unwrap();
     let refused = WorkloadsClient::new(channel).list(wire::ListRequest::default()).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::Unknown), "{refused}");
-    assert!(names(lab.admin(leader)).await.is_empty());
+    assert!(workload_names(lab.admin(leader)).await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_voters_speak_raft() {
-    let lab = Lab::start();
+async fn raft_service_rejects_non_voters() {
+    let lab = TestCluster::start();
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://user/admin", "dray://scheduler/9"] {
         let mut client = RaftClient::new(lab.channel_as(holder, leader));
@@ -48,8 +48,8 @@ async fn only_voters_speak_raft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn root_needs_no_certificate_on_the_unix_socket() {
-    let lab = Lab::start();
+async fn unix_socket_needs_no_certificate() {
+    let lab = TestCluster::start();
     let leader = lab.leader().await;
     let path = lab.unix_socket(leader);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -62,8 +62,8 @@ async fn root_needs_no_certificate_on_the_unix_socket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_across_a_failover() {
-    let mut lab = Lab::start();
+async fn watch_resumes_after_failover() {
+    let mut lab = TestCluster::start();
     let leader = lab.leader().await;
     let mut client = WorkloadsClient::new(lab.admin(leader));
     client.apply(workload("a", 1)).await.unwrap();
@@ -95,37 +95,37 @@ async fn a_watch_goes_on_across_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_orderly_stop_hands_over_and_exits_well() {
-    let mut lab = Lab::start();
+async fn graceful_shutdown_transfers_leadership() {
+    let mut lab = TestCluster::start();
     let leader = lab.leader().await;
     let follower = lab.follower().await;
     assert_eq!(lab.terminate(leader), Some(0));
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     WorkloadsClient::new(lab.admin(follower)).apply(workload("redis", 1)).await.unwrap();
-    println!("write succeeded {:?} after graceful shutdown", began.elapsed());
+    println!("write succeeded {:?} after graceful shutdown", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_channel_leads_to_nobody_else() {
-    let lab = Lab::start();
+async fn channel_verifies_server_identity() {
+    let lab = TestCluster::start();
     let leader = lab.leader().await;
     let credentials = Credentials::load(&lab.certificate("dray://user/admin")).unwrap();
     let address = lab.addresses[&leader].to_string();
-    let list = async |whom| {
-        let channel = credentials.channel_to(&address, whom).unwrap();
+    let list = async |expected_peer| {
+        let channel = credentials.channel_to(&address, expected_peer).unwrap();
         WorkloadsClient::new(channel).list(wire::ListRequest::default()).await
     };
-    list(Whom::Exactly(Peer::Scheduler(leader))).await.unwrap();
-    list(Whom::AnyScheduler).await.unwrap();
+    list(ExpectedPeer::Exactly(Peer::Scheduler(leader))).await.unwrap();
+    list(ExpectedPeer::AnyScheduler).await.unwrap();
     for other in [Peer::Scheduler(leader + 1), Peer::Node("node-1".parse().unwrap())] {
-        let refused = list(Whom::Exactly(other)).await.unwrap_err();
+        let refused = list(ExpectedPeer::Exactly(other)).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_did_it_is_known_after_all_schedulers_were_killed() {
-    let mut lab = Lab::start();
+async fn audit_events_survive_full_restart() {
+    let mut lab = TestCluster::start();
     let follower = lab.follower().await;
     for (user, replicas) in [("ann", 1), ("bob", 2)] {
         let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
@@ -136,6 +136,6 @@ async fn who_did_it_is_known_after_all_schedulers_were_killed() {
     let mut client = wire::cluster_client::ClusterClient::new(lab.admin(lab.leader().await));
     let events = client.list_events(wire::ListRequest::default()).await.unwrap().into_inner().events;
     let events = events.iter().filter(|event| !event.by.is_empty());
-    let told: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
-    assert_eq!(told, ["Created by ann", "Updated by bob"]);
+    let audit_trail: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
+    assert_eq!(audit_trail, ["Created by ann", "Updated by bob"]);
 }

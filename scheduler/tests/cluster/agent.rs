@@ -1,6 +1,6 @@
 //! A fake node agent that speaks the session protocol but runs no containers.
 
-use crate::lab::{Lab, PATIENCE};
+use crate::lab::{TEST_TIMEOUT, TestCluster};
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_proto::v1 as wire;
 use scheduler_core::codec::encode_command;
@@ -10,15 +10,15 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-use wire::agent_message::Message as Said;
+use wire::agent_message::Message as ToScheduler;
 use wire::agent_session_client::AgentSessionClient;
 use wire::raft_client::RaftClient;
-use wire::scheduler_message::Message as Heard;
+use wire::scheduler_message::Message as FromScheduler;
 
 /// A fake agent with an open session. Runs no containers.
 pub(crate) struct FakeAgent {
-    say: mpsc::Sender<wire::AgentMessage>,
-    hear: Streaming<wire::SchedulerMessage>,
+    outgoing: mpsc::Sender<wire::AgentMessage>,
+    incoming: Streaming<wire::SchedulerMessage>,
     pub(crate) welcome: wire::Welcome,
     pub(crate) assignment: Assignment,
 }
@@ -52,34 +52,35 @@ pub(crate) fn hello(name: &str) -> wire::Hello {
 impl FakeAgent {
     /// Attaches to a scheduler with a certificate for the URI `holder`, and sends `hello`.
     pub(crate) async fn attach_as(
-        lab: &Lab,
+        lab: &TestCluster,
         scheduler: u64,
         holder: &str,
         hello: wire::Hello,
     ) -> Result<FakeAgent, Status> {
-        let (say, said) = mpsc::channel(16);
-        say.send(wire::AgentMessage { message: Some(Said::Hello(hello)) }).await.unwrap();
+        let (outgoing, outgoing_rx) = mpsc::channel(16);
+        outgoing.send(wire::AgentMessage { message: Some(ToScheduler::Hello(hello)) }).await.unwrap();
         let mut client = AgentSessionClient::new(lab.channel_as(holder, scheduler));
-        let hear = client.attach(ReceiverStream::new(said)).await?.into_inner();
-        let mut agent = FakeAgent { say, hear, welcome: Default::default(), assignment: Default::default() };
+        let incoming = client.attach(ReceiverStream::new(outgoing_rx)).await?.into_inner();
+        let mut agent =
+            FakeAgent { outgoing, incoming, welcome: Default::default(), assignment: Default::default() };
         match agent.next().await? {
-            Heard::Welcome(welcome) => agent.welcome = welcome,
+            FromScheduler::Welcome(welcome) => agent.welcome = welcome,
             other => panic!("expected Welcome, got {other:?}"),
         }
         match agent.next().await? {
-            Heard::Full(full) => agent.assignment = full.try_into().unwrap(),
+            FromScheduler::Full(full) => agent.assignment = full.try_into().unwrap(),
             other => panic!("expected the full assignment, got {other:?}"),
         }
         Ok(agent)
     }
 
     /// Attaches a node to the leader.
-    pub(crate) async fn attach(lab: &Lab, name: &str) -> FakeAgent {
+    pub(crate) async fn attach(lab: &TestCluster, name: &str) -> FakeAgent {
         FakeAgent::attach_with(lab, hello(name)).await
     }
 
     /// Attaches a node to the leader with a custom `hello`.
-    pub(crate) async fn attach_with(lab: &Lab, hello: wire::Hello) -> FakeAgent {
+    pub(crate) async fn attach_with(lab: &TestCluster, hello: wire::Hello) -> FakeAgent {
         let (leader, name) = (lab.leader().await, hello.name.clone());
         let holder = format!("dray://node/{name}");
         let agent = FakeAgent::attach_as(lab, leader, &holder, hello).await.unwrap();
@@ -87,35 +88,42 @@ impl FakeAgent {
         agent
     }
 
-    pub(crate) async fn say(&self, message: Said) {
+    pub(crate) async fn send(&self, message: ToScheduler) {
         // A closed session is reported by the next receive.
-        let _ = self.say.send(wire::AgentMessage { message: Some(message) }).await;
+        let _ = self.outgoing.send(wire::AgentMessage { message: Some(message) }).await;
     }
 
     /// Receives the next message from the scheduler.
-    pub(crate) async fn next(&mut self) -> Result<Heard, Status> {
-        let next = timeout(PATIENCE, self.hear.message()).await.expect("timed out waiting for a scheduler message")?;
+    pub(crate) async fn next(&mut self) -> Result<FromScheduler, Status> {
+        let next = timeout(TEST_TIMEOUT, self.incoming.message())
+            .await
+            .expect("timed out waiting for a scheduler message")?;
         Ok(next.ok_or_else(|| Status::unknown("the session ended"))?.message.unwrap())
     }
 
     /// Applies incoming diffs until the assignment satisfies `wish`.
-    pub(crate) async fn until(&mut self, wish: impl Fn(&Assignment) -> bool) {
-        while !wish(&self.assignment) {
-            if let Heard::Diff(diff) = self.next().await.unwrap() {
+    pub(crate) async fn until(&mut self, condition: impl Fn(&Assignment) -> bool) {
+        while !condition(&self.assignment) {
+            if let FromScheduler::Diff(diff) = self.next().await.unwrap() {
                 self.assignment.apply(AssignmentDiff::try_from(diff).unwrap()).unwrap();
             }
         }
     }
 
     /// Sends a heartbeat and waits for its acknowledgement.
-    pub(crate) async fn beat(&mut self, sequence: u64) -> Result<(), Status> {
+    pub(crate) async fn heartbeat(&mut self, sequence: u64) -> Result<(), Status> {
         let generation = self.assignment.generation;
-        self.say(Said::Heartbeat(wire::Heartbeat { sequence, generation })).await;
+        self.send(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation })).await;
         loop {
             match self.next().await? {
-                Heard::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),
-                Heard::Diff(diff) => self.assignment.apply(AssignmentDiff::try_from(diff).unwrap()).unwrap(),
-                Heard::HeartbeatAck(_) | Heard::Welcome(_) | Heard::Full(_) | Heard::Histories(_) => {}
+                FromScheduler::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),
+                FromScheduler::Diff(diff) => {
+                    self.assignment.apply(AssignmentDiff::try_from(diff).unwrap()).unwrap()
+                }
+                FromScheduler::HeartbeatAck(_)
+                | FromScheduler::Welcome(_)
+                | FromScheduler::Full(_)
+                | FromScheduler::Histories(_) => {}
             }
         }
     }
@@ -130,12 +138,12 @@ impl FakeAgent {
             ..Default::default()
         });
         let report = wire::Report { tasks: tasks.collect(), ..Default::default() };
-        self.say(Said::Report(report)).await;
+        self.send(ToScheduler::Report(report)).await;
     }
 }
 
 /// Proposes the command that records that `node` has imported the image used by [`crate::lab::workload`].
-async fn import_image(lab: &Lab, leader: u64, node: &str) {
+async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
     let digest = format!("sha256:{}", "0".repeat(64));
     let op =
         Op::ImportImage { node: node.parse().unwrap(), reference: "redis:7".into(), digest, size_bytes: 1 };

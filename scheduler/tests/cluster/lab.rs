@@ -1,6 +1,6 @@
 //! A test cluster of three real scheduler processes on loopback, with its own CA.
 
-use dray_proto::tls::{Credentials, Files};
+use dray_proto::tls::{CertificateFiles, Credentials};
 use dray_proto::v1 as wire;
 use dray_scheduler::config::Timing;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
@@ -16,29 +16,29 @@ use wire::cluster_client::ClusterClient;
 use wire::workloads_client::WorkloadsClient;
 
 /// Timeout for anything that a test waits for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A test cluster. Dropping it kills its processes and removes its files.
-pub(crate) struct Lab {
+pub(crate) struct TestCluster {
     directory: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
     processes: BTreeMap<u64, Child>,
 }
 
-impl Lab {
+impl TestCluster {
     /// Starts a cluster of three voters that take snapshots often.
-    pub(crate) fn start() -> Lab {
-        Lab::prepare(3, 500).started()
+    pub(crate) fn start() -> TestCluster {
+        TestCluster::prepare(3, 500).started()
     }
 
     /// Starts a cluster of three voters with the default snapshot interval.
-    pub(crate) fn start_for_figures() -> Lab {
-        Lab::prepare(3, Timing::default().snapshot_entries).started()
+    pub(crate) fn start_for_benchmark() -> TestCluster {
+        TestCluster::prepare(3, Timing::default().snapshot_entries).started()
     }
 
     /// Writes the certificates and configuration for a cluster without starting it.
-    pub(crate) fn prepare(voters: u64, snapshot_entries: u64) -> Lab {
+    pub(crate) fn prepare(voters: u64, snapshot_entries: u64) -> TestCluster {
         dray_proto::tls::install_crypto();
         let directory = tempfile::tempdir().unwrap();
         let key = KeyPair::generate().unwrap();
@@ -48,13 +48,13 @@ impl Lab {
         fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
         let issuer = Issuer::new(params, key);
         let addresses = free_addresses(voters);
-        let lab = Lab { directory, issuer, addresses, processes: BTreeMap::new() };
+        let lab = TestCluster { directory, issuer, addresses, processes: BTreeMap::new() };
         lab.addresses.keys().for_each(|id| lab.configure(*id, snapshot_entries));
         lab
     }
 
     /// Starts all voters, and bootstraps their cluster.
-    pub(crate) fn started(mut self) -> Lab {
+    pub(crate) fn started(mut self) -> TestCluster {
         for id in self.ids() {
             self.run(id);
         }
@@ -105,13 +105,13 @@ impl Lab {
     }
 
     /// Issues a certificate for a `dray://` URI and returns its files.
-    pub(crate) fn certificate(&self, uri: &str) -> Files {
+    pub(crate) fn certificate(&self, uri: &str) -> CertificateFiles {
         let name = uri.replace(['/', ':'], "_");
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["dray".to_owned()]).unwrap();
         params.subject_alt_names.push(SanType::URI(uri.try_into().unwrap()));
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let files = Files {
+        let files = CertificateFiles {
             ca: self.path("ca.pem"),
             cert: self.path(&format!("{name}.pem")),
             key: self.path(&format!("{name}-key.pem")),
@@ -200,7 +200,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         for child in self.processes.values_mut() {
             let _ = child.kill();
@@ -220,14 +220,14 @@ fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
     listeners.iter().map(|(id, listener)| (*id, listener.local_addr().unwrap())).collect()
 }
 
-/// Polls until `ask` returns `Some`. Panics after `PATIENCE`.
-pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
-    let began = Instant::now();
+/// Polls until `ask` returns `Some`. Panics after `TEST_TIMEOUT`.
+pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
+    let started = Instant::now();
     loop {
-        if let Some(answer) = ask().await {
+        if let Some(answer) = poll().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -247,7 +247,7 @@ pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest 
 }
 
 /// Lists the names of all workloads through `channel`.
-pub(crate) async fn names(channel: Channel) -> Vec<String> {
+pub(crate) async fn workload_names(channel: Channel) -> Vec<String> {
     let list = WorkloadsClient::new(channel).list(wire::ListRequest::default()).await.unwrap();
     list.into_inner().workloads.into_iter().map(|workload| workload.name).collect()
 }

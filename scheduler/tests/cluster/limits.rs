@@ -1,7 +1,7 @@
 //! Tests that unauthenticated clients and malicious nodes can't exhaust a scheduler's resources.
 
 use crate::agent::FakeAgent;
-use crate::lab::{Lab, PATIENCE, until, workload};
+use crate::lab::{TEST_TIMEOUT, TestCluster, until, workload};
 use dray_proto::accept::HANDSHAKES_PER_ADDRESS;
 use dray_proto::v1 as wire;
 use futures::FutureExt;
@@ -16,8 +16,8 @@ use wire::tasks_client::TasksClient;
 use wire::workloads_client::WorkloadsClient;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_proposal_of_a_node_is_refused_unread() {
-    let lab = Lab::start();
+async fn large_proposal_from_node_is_rejected_unread() {
+    let lab = TestCluster::start();
     let leader = lab.leader().await;
     let before = lab.peak_memory_kib(leader);
     let mut client = RaftClient::new(lab.channel_as("dray://node/node-1", leader));
@@ -30,29 +30,32 @@ async fn a_large_proposal_of_a_node_is_refused_unread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_connections_are_closed_and_keep_no_node_out() {
-    let lab = Lab::start();
+async fn idle_connections_do_not_lock_out_nodes() {
+    let lab = TestCluster::start();
     let address = lab.addresses[&lab.leader().await];
     let mut silent = Vec::new();
     for _ in 0..=HANDSHAKES_PER_ADDRESS {
         silent.push(TcpStream::connect(address).await.unwrap());
     }
-    timeout(PATIENCE, silent.remove(0).read_u8()).await.unwrap().unwrap_err();
+    timeout(TEST_TIMEOUT, silent.remove(0).read_u8()).await.unwrap().unwrap_err();
     let newest = silent.last_mut().unwrap();
-    assert!(newest.read_u8().now_or_never().is_none(), "the oldest connection should be evicted, not the newest");
+    assert!(
+        newest.read_u8().now_or_never().is_none(),
+        "the oldest connection should be evicted, not the newest"
+    );
     FakeAgent::attach(&lab, "node-1").await;
     for mut connection in silent {
-        timeout(PATIENCE, connection.read_u8()).await.unwrap().unwrap_err();
+        timeout(TEST_TIMEOUT, connection.read_u8()).await.unwrap().unwrap_err();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_fills_the_state_neither_with_texts_nor_with_images() {
-    let lab = Lab::start();
+async fn node_reports_cannot_bloat_state() {
+    let lab = TestCluster::start();
     let admin = lab.admin(lab.leader().await);
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     WorkloadsClient::new(admin.clone()).apply(workload("redis", 1)).await.unwrap();
-    agent.beat(1).await.unwrap();
+    agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| !assignment.tasks.is_empty()).await;
     let task = wire::TaskReport {
         task: "redis-0".into(),
@@ -67,7 +70,7 @@ async fn a_node_fills_the_state_neither_with_texts_nor_with_images() {
         ..Default::default()
     };
     agent
-        .say(Report(wire::Report {
+        .send(Report(wire::Report {
             tasks: vec![task],
             images: (0..10_000).map(image).collect(),
             ..Default::default()

@@ -3,12 +3,12 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access;
-mod accidents;
 mod agent;
+mod endpoints;
 mod lab;
 mod limits;
-mod moves;
-mod places;
+mod migrations;
+mod operator_errors;
 mod recovery;
 mod relays;
 mod secrets;
@@ -17,14 +17,14 @@ mod speed;
 
 use dray_proto::status::details;
 use dray_proto::v1 as wire;
-use lab::{Lab, names, workload};
+use lab::{TestCluster, workload, workload_names};
 use tonic::Code;
 use wire::nodes_client::NodesClient;
 use wire::workloads_client::WorkloadsClient;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_through_a_follower_survives_the_leader() {
-    let mut lab = Lab::start();
+async fn write_via_follower_survives_leader_crash() {
+    let mut lab = TestCluster::start();
     let follower = lab.follower().await;
     let mut client = WorkloadsClient::new(lab.admin(follower));
     let applied = client.apply(workload("redis", 2)).await.unwrap().into_inner();
@@ -34,22 +34,22 @@ async fn a_write_through_a_follower_survives_the_leader() {
 
     let leader = lab.leader().await;
     lab.kill(leader);
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     client.apply(workload("nginx", 1)).await.unwrap();
-    println!("next write succeeded {:?} after the leader was killed", began.elapsed());
-    assert_eq!(names(lab.admin(follower)).await, ["nginx", "redis"]);
+    println!("next write succeeded {:?} after the leader was killed", started.elapsed());
+    assert_eq!(workload_names(lab.admin(follower)).await, ["nginx", "redis"]);
     lab.run(leader);
     lab::until("the old leader", || async {
         let mut client = NodesClient::new(lab.admin(leader));
         client.list(wire::ListRequest::default()).await.ok()
     })
     .await;
-    assert_eq!(names(lab.admin(leader)).await, ["nginx", "redis"]);
+    assert_eq!(workload_names(lab.admin(leader)).await, ["nginx", "redis"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_survives_the_death_of_all() {
-    let mut lab = Lab::start();
+async fn acknowledged_writes_survive_full_crash() {
+    let mut lab = TestCluster::start();
     let leader = lab.leader().await;
     let mut client = WorkloadsClient::new(lab.admin(leader));
     let mut expected = Vec::new();
@@ -64,12 +64,12 @@ async fn what_was_acknowledged_survives_the_death_of_all() {
         lab.run(id);
     }
     let leader = lab.leader().await;
-    assert_eq!(names(lab.admin(leader)).await, expected);
+    assert_eq!(workload_names(lab.admin(leader)).await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_input_is_refused_by_name_and_changes_nothing() {
-    let lab = Lab::start();
+async fn invalid_and_dry_run_requests_change_nothing() {
+    let lab = TestCluster::start();
     let leader = lab.leader().await;
     let mut client = WorkloadsClient::new(lab.admin(leader));
     let mut bad = workload("redis", 1);
@@ -77,9 +77,9 @@ async fn bad_input_is_refused_by_name_and_changes_nothing() {
     let refused = client.apply(bad).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert_eq!(details(&refused).violations[0].field, "spec.replicas");
-    let rehearsed = wire::ApplyWorkloadRequest { validate_only: true, ..workload("redis", 1) };
-    let rehearsed = client.apply(rehearsed).await.unwrap().into_inner();
-    assert_eq!(rehearsed.change(), wire::Change::Created);
+    let dry_run = wire::ApplyWorkloadRequest { validate_only: true, ..workload("redis", 1) };
+    let dry_run = client.apply(dry_run).await.unwrap().into_inner();
+    assert_eq!(dry_run.change(), wire::Change::Created);
     let unknown = client.get(wire::GetRequest { name: "redis".into() }).await.unwrap_err();
     assert_eq!((unknown.code(), details(&unknown).reason.as_str()), (Code::NotFound, "UnknownWorkload"));
 }

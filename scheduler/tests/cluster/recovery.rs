@@ -1,6 +1,6 @@
 //! Tests of lagging followers, log compaction and corruption, and watches across a compaction.
 
-use crate::lab::{Lab, until, workload};
+use crate::lab::{TestCluster, until, workload};
 use dray_proto::status::details;
 use dray_proto::v1 as wire;
 use tokio_stream::StreamExt;
@@ -10,7 +10,7 @@ use wire::cluster_client::ClusterClient;
 use wire::workloads_client::WorkloadsClient;
 
 /// Writes more log entries than are retained behind a snapshot.
-async fn write_much(channel: Channel) {
+async fn write_many_entries(channel: Channel) {
     let writers = (0..32).map(|writer| {
         let mut client = WorkloadsClient::new(channel.clone());
         tokio::spawn(async move {
@@ -27,18 +27,18 @@ async fn write_much(channel: Channel) {
     }
 }
 
-async fn applied(lab: &Lab, at: u64, id: u64) -> u64 {
+async fn applied(lab: &TestCluster, at: u64, id: u64) -> u64 {
     let status = ClusterClient::new(lab.admin(at)).status(wire::StatusRequest {}).await.unwrap();
     status.into_inner().schedulers.iter().find(|scheduler| scheduler.id == id).unwrap().applied
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scheduler_that_is_far_behind_gets_a_snapshot() {
-    let mut lab = Lab::start();
+async fn lagging_follower_catches_up_from_snapshot() {
+    let mut lab = TestCluster::start();
     let leader = lab.leader().await;
     let late = lab.follower().await;
     lab.kill(late);
-    write_much(lab.admin(leader)).await;
+    write_many_entries(lab.admin(leader)).await;
     assert!(
         lab.data_dir(leader)
             .read_dir()
@@ -62,8 +62,8 @@ async fn a_scheduler_that_is_far_behind_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_is_refused_with_a_reason() {
-    let mut lab = Lab::start();
+async fn corrupt_log_is_rejected_with_reason() {
+    let mut lab = TestCluster::start();
     let leader = lab.leader().await;
     let mut client = WorkloadsClient::new(lab.admin(leader));
     for n in 0..5 {
@@ -75,8 +75,14 @@ async fn a_damaged_log_is_refused_with_a_reason() {
     bytes[40] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     lab.run(leader);
-    until("the corruption to be logged", || async { lab.log(leader).contains("is corrupt at byte").then_some(()) })
-        .await;
+    until("the corruption to be logged", || async {
+        lab.log(leader).contains("is corrupt at byte").then_some(())
+    })
+    .await;
     let other = lab.leader().await;
-    assert_eq!(crate::lab::names(lab.admin(other)).await.len(), 5, "the other schedulers should keep serving");
+    assert_eq!(
+        crate::lab::workload_names(lab.admin(other)).await.len(),
+        5,
+        "the other schedulers should keep serving"
+    );
 }

@@ -1,7 +1,7 @@
 //! Tests of the RPCs that a scheduler relays to node agents.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{Lab, until, workload};
+use crate::lab::{TestCluster, until, workload};
 use dray_proto::status::details;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
@@ -18,8 +18,8 @@ use wire::checkpoints_client::CheckpointsClient;
 use wire::exec_request::Message as Input;
 use wire::exec_response::Message as Output;
 use wire::images_client::ImagesClient;
-use wire::import_checkpoint_request::Message as Piece;
-use wire::import_image_request::Message as Part;
+use wire::import_checkpoint_request::Message as CheckpointMessage;
+use wire::import_image_request::Message as ImageMessage;
 use wire::peer_server::{Peer, PeerServer};
 use wire::tasks_client::TasksClient;
 use wire::workloads_client::WorkloadsClient;
@@ -33,12 +33,12 @@ pub(crate) struct FakePeer {
 }
 
 /// A guard that counts as one open stream until dropped.
-struct Open(Arc<AtomicUsize>);
+struct OpenStreamGuard(Arc<AtomicUsize>);
 
 impl FakePeer {
-    fn opened(&self) -> Open {
+    fn opened(&self) -> OpenStreamGuard {
         self.open.fetch_add(1, Ordering::SeqCst);
-        Open(self.open.clone())
+        OpenStreamGuard(self.open.clone())
     }
 
     fn count(&self) -> usize {
@@ -46,7 +46,7 @@ impl FakePeer {
     }
 
     /// Starts serving as node `name`, and returns a `Hello` that advertises the server's address.
-    pub(crate) async fn serve(&self, lab: &Lab, name: &str) -> wire::Hello {
+    pub(crate) async fn serve(&self, lab: &TestCluster, name: &str) -> wire::Hello {
         let credentials = Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
@@ -57,24 +57,24 @@ impl FakePeer {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-fn not_here<T>() -> Result<T, Status> {
+fn not_implemented<T>() -> Result<T, Status> {
     Err(Status::unimplemented("not implemented in this test"))
 }
 
 #[tonic::async_trait]
 impl Peer for FakePeer {
     type MigrateStream = Boxed<wire::MigrateResponse>;
-    type MigrateLaneStream = Boxed<wire::MigrateResponse>;
+    type MigrateMemoryStream = Boxed<wire::MigrateResponse>;
     type PagesStream = Boxed<wire::PagesResponse>;
     type FetchCheckpointStream = Boxed<wire::CheckpointChunk>;
     type ExportCheckpointStream = Boxed<wire::CheckpointChunk>;
-    type CopyVolumeStream = Boxed<wire::CopyVolumeResponse>;
+    type ReplicateVolumeStream = Boxed<wire::ReplicateVolumeResponse>;
     type ExportVolumeStream = Boxed<wire::VolumeChunk>;
     type LogsStream = Boxed<wire::LogsResponse>;
     type ExecStream = Boxed<wire::ExecResponse>;
@@ -84,94 +84,94 @@ impl Peer for FakePeer {
         &self,
         _: Request<wire::PreflightRequest>,
     ) -> Result<Response<wire::PreflightResponse>, Status> {
-        let blocker = wire::Finding {
-            severity: wire::finding::Severity::Blocker.into(),
+        let blocker = wire::PreflightFinding {
+            severity: wire::preflight_finding::Severity::Blocker.into(),
             check: "Traced".into(),
             message: "a debugger is attached".into(),
         };
-        let estimate = wire::Estimate { memory_bytes: 4096, ..Default::default() };
+        let estimate = wire::MigrationEstimate { memory_bytes: 4096, ..Default::default() };
         Ok(Response::new(wire::PreflightResponse { findings: vec![blocker], estimate: Some(estimate) }))
     }
 
     async fn offer(&self, _: Request<wire::OfferRequest>) -> Result<Response<wire::OfferResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn migrate(
         &self,
         _: Request<Streaming<wire::MigrateRequest>>,
     ) -> Result<Response<Self::MigrateStream>, Status> {
-        not_here()
+        not_implemented()
     }
 
-    async fn migrate_lane(
+    async fn migrate_memory(
         &self,
         _: Request<Streaming<wire::MigrateRequest>>,
-    ) -> Result<Response<Self::MigrateLaneStream>, Status> {
-        not_here()
+    ) -> Result<Response<Self::MigrateMemoryStream>, Status> {
+        not_implemented()
     }
 
     async fn pages(
         &self,
         _: Request<Streaming<wire::PagesRequest>>,
     ) -> Result<Response<Self::PagesStream>, Status> {
-        not_here()
+        not_implemented()
     }
 
-    async fn copy_volume(
+    async fn replicate_volume(
         &self,
-        _: Request<Streaming<wire::CopyVolumeRequest>>,
-    ) -> Result<Response<Self::CopyVolumeStream>, Status> {
-        not_here()
+        _: Request<Streaming<wire::ReplicateVolumeRequest>>,
+    ) -> Result<Response<Self::ReplicateVolumeStream>, Status> {
+        not_implemented()
     }
 
     async fn export_volume(
         &self,
         _: Request<wire::ExportVolumeRequest>,
     ) -> Result<Response<Self::ExportVolumeStream>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn measure_volumes(
         &self,
         _: Request<wire::MeasureVolumesRequest>,
     ) -> Result<Response<wire::MeasureVolumesResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn import_volume(
         &self,
         _: Request<Streaming<wire::StoreVolumeRequest>>,
     ) -> Result<Response<wire::StoreVolumeResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn connections(
         &self,
         _: Request<wire::ConnectionsRequest>,
     ) -> Result<Response<wire::ConnectionsResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn listening_ports(
         &self,
         _: Request<wire::ListeningPortsRequest>,
     ) -> Result<Response<wire::ListeningPortsResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn check_container(
         &self,
         _: Request<wire::CheckContainerRequest>,
     ) -> Result<Response<wire::CheckContainerResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     async fn contact(
         &self,
         _: Request<wire::ContactRequest>,
     ) -> Result<Response<wire::ContactResponse>, Status> {
-        not_here()
+        not_implemented()
     }
 
     /// Returns one image with the reference `size:<bytes received>`.
@@ -182,7 +182,7 @@ impl Peer for FakePeer {
         let mut parts = request.into_inner();
         let mut size = 0;
         while let Some(part) = parts.message().await? {
-            if let Some(Part::Chunk(chunk)) = part.message {
+            if let Some(ImageMessage::Chunk(chunk)) = part.message {
                 size += chunk.len();
             }
         }
@@ -196,7 +196,7 @@ impl Peer for FakePeer {
         &self,
         _: Request<wire::FetchCheckpointRequest>,
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
-        not_here()
+        not_implemented()
     }
 
     /// Returns the requested name and digest as two chunks.
@@ -217,7 +217,7 @@ impl Peer for FakePeer {
         let mut pieces = request.into_inner();
         let mut size_bytes = 0;
         while let Some(piece) = pieces.message().await? {
-            if let Some(Piece::Chunk(chunk)) = piece.message {
+            if let Some(CheckpointMessage::Chunk(chunk)) = piece.message {
                 size_bytes += chunk.len() as u64;
             }
         }
@@ -252,7 +252,7 @@ impl Peer for FakePeer {
         &self,
         _: Request<Streaming<wire::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        not_here()
+        not_implemented()
     }
 
     /// Echoes stdin to stdout, and exits with code 7 when stdin closes.
@@ -278,14 +278,14 @@ impl Peer for FakePeer {
 }
 
 /// Starts a cluster with one task, on a node whose agent is a [`FakePeer`].
-async fn with_task() -> (Lab, FakePeer, FakeAgent) {
-    let lab = Lab::start();
+async fn with_task() -> (TestCluster, FakePeer, FakeAgent) {
+    let lab = TestCluster::start();
     let peer = FakePeer::default();
     let mut agent = FakeAgent::attach_with(&lab, peer.serve(&lab, "node-1").await).await;
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
     // A node without a heartbeat for half a second gets no tasks.
-    agent.beat(1).await.unwrap();
+    agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     (lab, peer, agent)
 }
@@ -296,7 +296,7 @@ fn start(task: &str) -> wire::ExecRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exec_goes_both_ways_and_ends_with_either_side() {
+async fn exec_is_bidirectional_and_closes_with_either_side() {
     let (lab, peer, _agent) = with_task().await;
     let mut client = TasksClient::new(lab.admin(lab.follower().await));
     let (input, messages) = mpsc::channel(4);
@@ -319,7 +319,7 @@ async fn exec_goes_both_ways_and_ends_with_either_side() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_end_when_the_reader_goes() {
+async fn logs_stream_closes_when_client_disconnects() {
     let (lab, peer, _agent) = with_task().await;
     let mut client = TasksClient::new(lab.admin(lab.follower().await));
     let request = wire::LogsRequest { task: "redis-0".into(), follow: true, ..Default::default() };
@@ -334,11 +334,11 @@ async fn logs_end_when_the_reader_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_imported_image_goes_to_a_node_and_is_known_at_once() {
+async fn imported_image_is_listed_immediately() {
     let (lab, _peer, _agent) = with_task().await;
     let mut client = ImagesClient::new(lab.admin(lab.follower().await));
-    let chunk = || wire::ImportImageRequest { message: Some(Part::Chunk(vec![1; 1 << 20].into())) };
-    let start = wire::ImportImageRequest { message: Some(Part::Start(wire::ImportStart::default())) };
+    let chunk = || wire::ImportImageRequest { message: Some(ImageMessage::Chunk(vec![1; 1 << 20].into())) };
+    let start = wire::ImportImageRequest { message: Some(ImageMessage::Start(wire::ImportStart::default())) };
     let archive = tokio_stream::iter([start, chunk(), chunk(), chunk()]);
     let image = client.import(archive).await.unwrap().into_inner().images.remove(0);
     assert_eq!(
@@ -363,23 +363,24 @@ fn named(name: &str) -> wire::GetRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_s_file_goes_to_a_node_and_comes_back() {
+async fn checkpoint_import_and_export_are_relayed() {
     let (lab, _peer, _agent) = with_task().await;
     let mut client = CheckpointsClient::new(lab.admin(lab.follower().await));
     let piece = |message| wire::ImportCheckpointRequest { message: Some(message) };
-    let chunk = || piece(Piece::Chunk(vec![1; 1 << 20].into()));
-    let file = |name: &str| tokio_stream::iter([piece(Piece::Name(name.into())), chunk(), chunk()]);
+    let chunk = || piece(CheckpointMessage::Chunk(vec![1; 1 << 20].into()));
+    let file =
+        |name: &str| tokio_stream::iter([piece(CheckpointMessage::Name(name.into())), chunk(), chunk()]);
     let imported = client.import(file("before")).await.unwrap().into_inner();
     assert_eq!((imported.name.as_str(), imported.phase()), ("before", wire::CheckpointPhase::Ready));
     assert_eq!(imported.file.unwrap().size_bytes, 2 << 20);
     assert_eq!(client.get(named("before")).await.unwrap().into_inner().holders, ["node-1"]);
 
     let mut chunks = client.export(named("before")).await.unwrap().into_inner();
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     while let Some(chunk) = chunks.message().await.unwrap() {
-        came.extend_from_slice(&chunk.data);
+        received.extend_from_slice(&chunk.data);
     }
-    assert_eq!(came, b"beforesha256:c");
+    assert_eq!(received, b"beforesha256:c");
 
     let reason = |status: &Status| details(status).reason;
     let again = client.import(file("before")).await.unwrap_err();
@@ -391,14 +392,15 @@ async fn a_checkpoint_s_file_goes_to_a_node_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_gives_an_import_no_name_of_its_own() {
+async fn import_rejects_unrequested_image_name() {
     let (lab, _peer, _agent) = with_task().await;
     let mut client = ImagesClient::new(lab.admin(lab.leader().await));
     for start in [
         wire::ImportStart { reference: "shop:1".into(), ..Default::default() },
         wire::ImportStart { names: vec!["shop:1".into()], ..Default::default() },
     ] {
-        let archive = tokio_stream::iter([wire::ImportImageRequest { message: Some(Part::Start(start)) }]);
+        let archive =
+            tokio_stream::iter([wire::ImportImageRequest { message: Some(ImageMessage::Start(start)) }]);
         let refused = client.import(archive).await.unwrap_err();
         assert!(refused.message().contains("unexpected image name \"size:0\""), "{refused}");
     }

@@ -1,6 +1,6 @@
 //! Tests of access control for secret values, and of encryption at rest.
 
-use crate::lab::Lab;
+use crate::lab::TestCluster;
 use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::v1 as wire;
 use std::fs;
@@ -10,14 +10,14 @@ use wire::secrets_client::SecretsClient;
 
 const KIND: i32 = wire::SecretKind::Secret as i32;
 
-async fn put(lab: &Lab, value: &str) -> Result<(), Status> {
+async fn put(lab: &TestCluster, value: &str) -> Result<(), Status> {
     let entries = [("password".into(), value.to_owned().into())].into();
     let request = wire::PutSecretRequest { kind: KIND, name: "db".into(), entries, ..Default::default() };
     SecretsClient::new(lab.admin(lab.leader().await)).put(request).await.map(drop)
 }
 
-/// Retries storing a secret until the result satisfies `is_expected`.
-async fn until_put(lab: &Lab, is_expected: fn(&Result<(), Status>) -> bool) {
+/// Retries storing a secret until the result satisfies `is_expected_warning`.
+async fn until_put(lab: &TestCluster, is_expected: fn(&Result<(), Status>) -> bool) {
     for _ in 0..200 {
         if is_expected(&put(lab, "hunter2").await) {
             return;
@@ -28,8 +28,8 @@ async fn until_put(lab: &Lab, is_expected: fn(&Result<(), Status>) -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn values_are_on_no_disk_and_for_no_idle_node() {
-    let lab = Lab::prepare(3, 100);
+async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
+    let lab = TestCluster::prepare(3, 100);
     fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
     let mut lab = lab.started();
     until_put(&lab, Result::is_ok).await;
@@ -60,8 +60,10 @@ async fn values_are_on_no_disk_and_for_no_idle_node() {
 
     fs::write(lab.path(SECRETS_KEY_FILE), [b'b'; 64]).unwrap();
     lab.run(3);
-    until_put(&lab, |put| put.as_ref().is_err_and(|refused| refused.message().contains("different secrets.key")))
-        .await;
+    until_put(&lab, |put| {
+        put.as_ref().is_err_and(|refused| refused.message().contains("different secrets.key"))
+    })
+    .await;
 }
 
 /// Returns the contents of all files under `path` as text, including decompressed zstd data.

@@ -1,7 +1,7 @@
 //! Tests of agent sessions, heartbeats and leases.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{Lab, until, workload};
+use crate::lab::{TestCluster, until, workload};
 use dray_proto::status::{details, leader_hint};
 use dray_proto::v1 as wire;
 use std::time::Duration;
@@ -12,21 +12,21 @@ use wire::nodes_client::NodesClient;
 use wire::tasks_client::TasksClient;
 use wire::workloads_client::WorkloadsClient;
 
-async fn task(lab: &Lab, id: &str) -> wire::Task {
+async fn task(lab: &TestCluster, id: &str) -> wire::Task {
     let leader = lab.leader().await;
     TasksClient::new(lab.admin(leader)).get(wire::GetRequest { name: id.into() }).await.unwrap().into_inner()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_is_placed_and_reported_as_running() {
-    let lab = Lab::start();
+async fn task_is_scheduled_and_reported_running() {
+    let lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     assert_eq!(agent.welcome.cluster_cidr, "10.88.0.0/16");
     assert_eq!(agent.welcome.lease_ms, 1_000);
     let follower = lab.follower().await;
     WorkloadsClient::new(lab.admin(follower)).apply(workload("redis", 2)).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 2).await;
-    agent.beat(1).await.unwrap();
+    agent.heartbeat(1).await.unwrap();
     agent.report_running().await;
     until("running tasks", || async {
         let task = task(&lab, "redis-1").await;
@@ -38,13 +38,14 @@ async fn a_task_is_placed_and_reported_as_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_node_is_lost_and_its_tasks_start_elsewhere() {
-    let lab = Lab::start();
+async fn lost_node_tasks_are_rescheduled() {
+    let lab = TestCluster::start();
     let mut agents = [FakeAgent::attach(&lab, "node-1").await, FakeAgent::attach(&lab, "node-2").await];
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
-    let first =
-        until("the task to be scheduled", || async { Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty()) });
+    let first = until("the task to be scheduled", || async {
+        Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty())
+    });
     let first = first.await;
     let [one, two] = &mut agents;
     let (silent, other) = if first == "node-1" { (one, two) } else { (two, one) };
@@ -52,9 +53,9 @@ async fn a_silent_node_is_lost_and_its_tasks_start_elsewhere() {
     silent.report_running().await;
     // To declare a node lost, the leader must reach half of the nodes that the node knows. So the silent node
     // must first confirm that it knows the other node.
-    silent.beat(1).await.unwrap();
+    silent.heartbeat(1).await.unwrap();
     for sequence in 1.. {
-        other.beat(sequence).await.unwrap();
+        other.heartbeat(sequence).await.unwrap();
         if !other.assignment.tasks.is_empty() {
             break;
         }
@@ -62,24 +63,27 @@ async fn a_silent_node_is_lost_and_its_tasks_start_elsewhere() {
     }
     let moved = task(&lab, "redis-0").await;
     assert!(moved.node != first && moved.epoch == 2, "{moved:?}");
-    assert!(silent.beat(2).await.is_err(), "the session of a lost node must stay closed");
+    assert!(silent.heartbeat(2).await.is_err(), "the session of a lost node must stay closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_session_of_a_node_ends_the_first() {
-    let lab = Lab::start();
+async fn new_session_supersedes_old_one() {
+    let lab = TestCluster::start();
     let mut first = FakeAgent::attach(&lab, "node-1").await;
     let mut second = FakeAgent::attach(&lab, "node-1").await;
-    second.beat(1).await.unwrap();
-    assert_eq!(first.beat(1).await.unwrap_err().code(), Code::Aborted);
+    second.heartbeat(1).await.unwrap();
+    assert_eq!(first.heartbeat(1).await.unwrap_err().code(), Code::Aborted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_leader_serves_agents_and_only_as_themselves() {
-    let lab = Lab::start();
+async fn attach_requires_leader_and_matching_certificate() {
+    let lab = TestCluster::start();
     let (leader, follower) = (lab.leader().await, lab.follower().await);
-    let attach = async |scheduler, holder, says| -> Status {
-        FakeAgent::attach_as(&lab, scheduler, holder, hello(says)).await.err().expect("the attach should be rejected")
+    let attach = async |scheduler, holder, node_name| -> Status {
+        FakeAgent::attach_as(&lab, scheduler, holder, hello(node_name))
+            .await
+            .err()
+            .expect("the attach should be rejected")
     };
     let refused = attach(follower, "dray://node/node-1", "node-1").await;
     assert_eq!(details(&refused).reason, "NotLeader");
@@ -90,26 +94,26 @@ async fn only_the_leader_serves_agents_and_only_as_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_goes_on_with_the_next_leader() {
-    let mut lab = Lab::start();
+async fn agent_reattaches_after_failover() {
+    let mut lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     agent.report_running().await;
     lab.kill(leader);
-    assert!(agent.beat(9).await.is_err());
+    assert!(agent.heartbeat(9).await.is_err());
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
-    agent.beat(1).await.unwrap();
+    agent.heartbeat(1).await.unwrap();
     assert_eq!(agent.assignment.tasks.len(), 1);
     assert_eq!(task(&lab, "redis-0").await.epoch, 1, "the task should not have been rescheduled");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_asleep_extends_no_lease() {
-    let lab = Lab::start();
+async fn paused_leader_does_not_extend_leases() {
+    let lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
-    agent.beat(1).await.unwrap();
+    agent.heartbeat(1).await.unwrap();
     let sleeper = lab.leader().await;
     lab.signal(sleeper, "STOP");
     let mut others = lab.ids();
@@ -120,21 +124,21 @@ async fn a_leader_that_was_asleep_extends_no_lease() {
     })
     .await;
     // The old leader receives this heartbeat when it resumes, while it still believes that it is the leader.
-    agent.say(Message::Heartbeat(wire::Heartbeat { sequence: 2, generation: 0 })).await;
+    agent.send(Message::Heartbeat(wire::Heartbeat { sequence: 2, generation: 0 })).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     lab.signal(sleeper, "CONT");
-    let refused = agent.beat(2).await.unwrap_err();
+    let refused = agent.heartbeat(2).await.unwrap_err();
     assert_eq!(details(&refused).reason, "NotLeader", "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_majority_acknowledges_nothing() {
-    let lab = Lab::start();
+async fn leader_without_quorum_acknowledges_nothing() {
+    let lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let leader = lab.leader().await;
     let followers: Vec<u64> = lab.ids().into_iter().filter(|id| *id != leader).collect();
     followers.iter().for_each(|id| lab.signal(*id, "STOP"));
-    let refused = agent.beat(1).await.unwrap_err();
+    let refused = agent.heartbeat(1).await.unwrap_err();
     assert_eq!(details(&refused).reason, "NotLeader", "the leader should step down: {refused:?}");
     let mut client = WorkloadsClient::new(lab.admin(leader));
     let refused = client.apply(workload("redis", 0)).await.unwrap_err();

@@ -17,15 +17,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Replies faster than this are not recorded individually.
-const STALL: Duration = Duration::from_millis(5);
-const REPLY_LIMIT: Duration = Duration::from_secs(60);
-const CONNECT_LIMIT: Duration = Duration::from_secs(20);
+const SLOW_REPLY_THRESHOLD: Duration = Duration::from_millis(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between requests. A busy loop would take CPU time from the system under test.
-const PAUSE: Duration = Duration::from_millis(1);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Configuration of a counter client.
 #[derive(Debug, Clone)]
-pub struct Job {
+pub struct CounterConfig {
     /// The network namespace to connect from. Defaults to the caller's.
     pub netns: Option<PathBuf>,
     /// Address of the Redis server.
@@ -38,7 +38,7 @@ pub struct Job {
 
 /// What a client has observed so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub struct ClientStats {
     /// Number of correct replies.
     pub requests: u64,
     /// The counter's last value.
@@ -46,23 +46,23 @@ pub struct Tally {
     /// Errors seen. The counter client stops at its first error.
     pub errors: Vec<String>,
     /// Replies that took 5 ms or longer.
-    pub stalls: Vec<Stall>,
+    pub stalls: Vec<SlowReply>,
 }
 
 /// A reply that took 5 ms or longer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stall {
+pub struct SlowReply {
     /// When the request was sent, in microseconds since the Unix epoch.
     pub at_us: u64,
     /// Time until the reply arrived, in microseconds.
     pub took_us: u64,
 }
 
-impl Tally {
+impl ClientStats {
     /// Returns the latency of the slowest reply that overlaps a time range, or zero if none was recorded. All
     /// values are in microseconds, and the range is in Unix time.
     #[must_use]
-    pub fn longest_stall_us(&self, from_us: u64, until_us: u64) -> u64 {
+    pub fn max_latency_us(&self, from_us: u64, until_us: u64) -> u64 {
         let overlapping =
             self.stalls.iter().filter(|s| s.at_us <= until_us && s.at_us + s.took_us >= from_us);
         overlapping.map(|stall| stall.took_us).max().unwrap_or(0)
@@ -71,25 +71,25 @@ impl Tally {
 
 /// A counter client running on its own thread.
 #[derive(Debug)]
-pub struct Counting {
+pub struct CounterClient {
     stop: Arc<AtomicBool>,
-    tally: Arc<Mutex<Tally>>,
+    tally: Arc<Mutex<ClientStats>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Counting {
+impl CounterClient {
     /// Connects and increments the counter until stopped. Returns after the first reply, or fails if none
     /// arrives within 20 s.
-    pub fn start(job: Job) -> Result<Counting> {
+    pub fn start(job: CounterConfig) -> Result<CounterClient> {
         let stop = Arc::new(AtomicBool::new(false));
-        let tally = Arc::new(Mutex::new(Tally::default()));
+        let tally = Arc::new(Mutex::new(ClientStats::default()));
         let thread = {
             let (stop, tally) = (stop.clone(), tally.clone());
             std::thread::Builder::new().name("client".into()).spawn(move || count(&job, &stop, &tally))?
         };
-        let counting = Counting { stop, tally, thread: Some(thread) };
-        crate::wait::until("the client's first reply", CONNECT_LIMIT + Duration::from_secs(1), || {
-            let tally = counting.tally();
+        let counting = CounterClient { stop, tally, thread: Some(thread) };
+        crate::wait::until("the client's first reply", CONNECT_TIMEOUT + Duration::from_secs(1), || {
+            let tally = counting.stats();
             ensure!(tally.errors.is_empty(), "{}", tally.errors.join("; "));
             Ok((tally.requests > 0).then_some(()))
         })?;
@@ -98,32 +98,32 @@ impl Counting {
 
     /// Returns a snapshot of the client's statistics.
     #[must_use]
-    pub fn tally(&self) -> Tally {
+    pub fn stats(&self) -> ClientStats {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Waits up to `limit` for replies to new requests. Fails if the client has seen an error.
-    pub fn goes_on(&self, limit: Duration) -> Result<()> {
-        let before = self.tally().requests;
+    pub fn wait_for_progress(&self, limit: Duration) -> Result<()> {
+        let before = self.stats().requests;
         crate::wait::until("the client to make progress", limit, || {
-            let tally = self.tally();
+            let tally = self.stats();
             ensure!(tally.errors.is_empty(), "{}", tally.errors.join("; "));
-            ensure!(!self.ended(), "client stopped because it reached its time limit");
+            ensure!(!self.is_finished(), "client stopped because it reached its time limit");
             Ok((tally.requests > before + 1).then_some(()))
         })
     }
 
     /// Returns whether the client has stopped because of an error or its time limit.
     #[must_use]
-    pub fn ended(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
     /// Stops the client and returns its statistics, including errors.
     #[must_use]
-    pub fn stop(mut self) -> Tally {
+    pub fn stop(mut self) -> ClientStats {
         self.join();
-        self.tally()
+        self.stats()
     }
 
     fn join(&mut self) {
@@ -135,16 +135,16 @@ impl Counting {
     }
 }
 
-impl Drop for Counting {
+impl Drop for CounterClient {
     fn drop(&mut self) {
         self.join();
     }
 }
 
 /// Body of the client thread. Records any error in the statistics.
-fn count(job: &Job, stop: &AtomicBool, tally: &Mutex<Tally>) {
-    if let Err(error) =
-        connected(job.netns.as_deref(), job.address).and_then(|stream| converse(job, stream, stop, tally))
+fn count(job: &CounterConfig, stop: &AtomicBool, tally: &Mutex<ClientStats>) {
+    if let Err(error) = connect_from(job.netns.as_deref(), job.address)
+        .and_then(|stream| run_requests(job, stream, stop, tally))
     {
         let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
         let last = tally.last;
@@ -153,49 +153,56 @@ fn count(job: &Job, stop: &AtomicBool, tally: &Mutex<Tally>) {
 }
 
 /// Moves the calling thread into a network namespace.
-pub fn enter(netns: &Path) -> Result<()> {
-    let file = File::open(netns).with_context(|| format!("failed to open network namespace {}", netns.display()))?;
-    setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("failed to enter network namespace {}", netns.display()))
+pub fn enter_netns(netns: &Path) -> Result<()> {
+    let file =
+        File::open(netns).with_context(|| format!("failed to open network namespace {}", netns.display()))?;
+    setns(file, CloneFlags::CLONE_NEWNET)
+        .with_context(|| format!("failed to enter network namespace {}", netns.display()))
 }
 
 /// Moves the calling thread into `netns` and connects. Retries for up to 20 s, because the server may still
 /// be starting.
-pub fn connected(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream> {
-    netns.map_or(Ok(()), enter)?;
-    let stream = crate::wait::until(&format!("a connection to {address}"), CONNECT_LIMIT, || {
+pub fn connect_from(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream> {
+    netns.map_or(Ok(()), enter_netns)?;
+    let stream = crate::wait::until(&format!("a connection to {address}"), CONNECT_TIMEOUT, || {
         Ok(Some(TcpStream::connect_timeout(&address, Duration::from_secs(1))?))
     })?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(REPLY_LIMIT))?;
-    stream.set_write_timeout(Some(REPLY_LIMIT))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
     Ok(stream)
 }
 
 /// Sends `INCR` requests one at a time and checks each reply.
-fn converse(job: &Job, mut stream: TcpStream, stop: &AtomicBool, tally: &Mutex<Tally>) -> Result<()> {
+fn run_requests(
+    job: &CounterConfig,
+    mut stream: TcpStream,
+    stop: &AtomicBool,
+    tally: &Mutex<ClientStats>,
+) -> Result<()> {
     let mut replies = BufReader::new(stream.try_clone()?);
     let request = format!("*2\r\n$4\r\nINCR\r\n${}\r\n{}\r\n", job.key.len(), job.key);
     let deadline = Instant::now() + job.limit;
     let mut last = None;
     while !stop.load(Ordering::Relaxed) && Instant::now() < deadline {
-        let (at_us, began) = (now_us(), Instant::now());
+        let (at_us, started) = (now_us(), Instant::now());
         stream.write_all(request.as_bytes()).context("failed to send a request")?;
         let value = read_integer(&mut replies)?;
-        let took = began.elapsed();
+        let took = started.elapsed();
         ensure!(last.is_none_or(|last| value == last + 1), "the counter went from {last:?} to {value}");
         last = Some(value);
         record(tally, value, at_us, took);
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     Ok(())
 }
 
-fn record(tally: &Mutex<Tally>, value: u64, at_us: u64, took: Duration) {
+fn record(tally: &Mutex<ClientStats>, value: u64, at_us: u64, took: Duration) {
     let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
     tally.requests += 1;
     tally.last = value;
-    if took >= STALL {
-        tally.stalls.push(Stall { at_us, took_us: micros(took) });
+    if took >= SLOW_REPLY_THRESHOLD {
+        tally.stalls.push(SlowReply { at_us, took_us: micros(took) });
     }
 }
 
@@ -240,16 +247,20 @@ mod tests {
         address
     }
 
-    fn run(replies: &'static [&'static str]) -> Tally {
-        let job =
-            Job { netns: None, address: serve(replies), key: "n".into(), limit: Duration::from_secs(5) };
-        let tally = Mutex::new(Tally::default());
+    fn run(replies: &'static [&'static str]) -> ClientStats {
+        let job = CounterConfig {
+            netns: None,
+            address: serve(replies),
+            key: "n".into(),
+            limit: Duration::from_secs(5),
+        };
+        let tally = Mutex::new(ClientStats::default());
         count(&job, &AtomicBool::new(false), &tally);
         tally.into_inner().unwrap()
     }
 
     #[test]
-    fn a_counter_that_goes_back_or_jumps_is_an_error() {
+    fn non_consecutive_counter_is_error() {
         for (replies, requests, error) in [
             (&[":7\r\n", ":8\r\n"][..], 2, "after 8: the connection was closed"),
             (&[":7\r\n", ":7\r\n"], 1, "after 7: the counter went from Some(7) to 7"),
@@ -262,12 +273,12 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_counts_for_the_spans_it_overlaps() {
-        let stalls = vec![Stall { at_us: 100, took_us: 50 }, Stall { at_us: 300, took_us: 70 }];
-        let tally = Tally { stalls, ..Tally::default() };
+    fn slow_reply_counts_in_overlapping_ranges() {
+        let stalls = vec![SlowReply { at_us: 100, took_us: 50 }, SlowReply { at_us: 300, took_us: 70 }];
+        let tally = ClientStats { stalls, ..ClientStats::default() };
         for (from, until, longest) in [(0, 99, 0), (0, 100, 50), (150, 200, 50), (151, 299, 0), (0, 999, 70)]
         {
-            assert_eq!(tally.longest_stall_us(from, until), longest, "{from} to {until}");
+            assert_eq!(tally.max_latency_us(from, until), longest, "{from} to {until}");
         }
     }
 }

@@ -5,15 +5,15 @@ pub mod disks;
 pub mod faults;
 pub mod leaks;
 
-use crate::client::{Counting, Job};
+use crate::client::{CounterClient, CounterConfig};
 use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
 use crate::{process, wait};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use audit::Baseline;
+use audit::LinkBaseline;
 use dray_local::{Layout, Member};
 pub use dray_proto::version::SIMULATE_NEXT;
-use faults::{Action, Failpoint, Point};
-use leaks::{Machine, Marks};
+use faults::{Failpoint, FaultAction, FaultPoint};
+use leaks::{ClusterMarkers, HostSnapshot};
 use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::Write;
@@ -23,15 +23,15 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 /// Timeout for operations that should complete promptly.
-const SOON: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which a client stops even if its test hangs. Longer than any test takes.
-const CLIENT_LIMIT: Duration = Duration::from_secs(60 * 60);
+const CLIENT_TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
 /// Number of lines of each daemon's log to print when a test fails.
 const LOG_TAIL: usize = 60;
 
 /// The number of schedulers and nodes in a test cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct Size {
+pub struct ClusterSize {
     /// Number of schedulers, all of them Raft voters.
     pub schedulers: u8,
     pub nodes: u8,
@@ -44,116 +44,122 @@ pub struct Cluster {
     clusterctl: PathBuf,
     /// Whether daemons that start from now on simulate the next release.
     simulates_next: bool,
-    marks: Marks,
-    pub(crate) baseline: Baseline,
+    markers: ClusterMarkers,
+    pub(crate) baseline: LinkBaseline,
     /// Lock on the cluster's name, held while the cluster runs.
     _lock: File,
 }
 
 /// Starts a cluster, runs `body`, and tears the cluster down. Checks that each task runs exactly once after
 /// `body`, and that nothing leaks after teardown. Prints the daemons' logs on failure.
-pub fn with(name: &str, size: Size, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-    run(name, size, Hardware::default(), body)
+pub fn with_cluster(
+    name: &str,
+    size: ClusterSize,
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
+    run(name, size, NodeOptions::default(), body)
 }
 
-/// Like [`with`], but limits the CPU and memory available to each node's tasks. The limits use manifest
+/// Like [`with_cluster`], but limits the CPU and memory available to each node's tasks. The limits use manifest
 /// syntax.
 pub fn with_limits(
     name: &str,
-    size: Size,
+    size: ClusterSize,
     (cpu, memory): (&str, &str),
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
     run(
         name,
         size,
-        Hardware { flags: &["--node-cpu", cpu, "--node-memory", memory], ..Hardware::default() },
+        NodeOptions { flags: &["--node-cpu", cpu, "--node-memory", memory], ..NodeOptions::default() },
         body,
     )
 }
 
 /// How the nodes differ from the defaults of `clusterctl local up`.
 #[derive(Debug, Clone, Copy, Default)]
-struct Hardware<'a> {
+struct NodeOptions<'a> {
     disk_mib: Option<u64>,
     flags: &'a [&'a str],
 }
 
-/// Like [`with`], but gives each node its own filesystem of `disk_mib` MiB.
+/// Like [`with_cluster`], but gives each node its own filesystem of `disk_mib` MiB.
 pub fn with_disks(
     name: &str,
-    size: Size,
+    size: ClusterSize,
     disk_mib: u64,
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    run(name, size, Hardware { disk_mib: Some(disk_mib), ..Hardware::default() }, body)
+    run(name, size, NodeOptions { disk_mib: Some(disk_mib), ..NodeOptions::default() }, body)
 }
 
 fn run(
     name: &str,
-    size: Size,
-    hardware: Hardware<'_>,
+    size: ClusterSize,
+    hardware: NodeOptions<'_>,
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
     let lock = lock(name)?;
-    let before = Machine::look();
+    let before = HostSnapshot::capture();
     let mut cluster = Cluster::start(name, size, hardware, lock)?;
     let result = body(&mut cluster).and_then(|()| cluster.audit().context("audit after the test failed"));
     if let Err(error) = &result {
         // Print the error first, because long output may be truncated.
         eprintln!("{error:#}");
-        cluster.tell_story();
+        cluster.print_diagnostics();
     }
-    let marks = cluster.marks.clone();
+    let marks = cluster.markers.clone();
     let down = cluster.down();
     result?;
     down?;
-    before.same_as_now(&marks)
+    before.check_no_leaks(&marks)
 }
 
 /// Returns the directory that holds the test clusters, one subdirectory each.
 #[must_use]
-pub fn home() -> PathBuf {
+pub fn clusters_dir() -> PathBuf {
     "/var/lib/dray/e2e".into()
 }
 
 /// Locks a cluster name, so that a second run of a test waits instead of tearing down the first run's
 /// cluster.
 fn lock(name: &str) -> Result<File> {
-    let home = home();
+    let home = clusters_dir();
     std::fs::create_dir_all(&home).with_context(|| home.display().to_string())?;
-    let lock = File::create(home.join(format!("{name}.lock"))).context("failed to create the cluster's lock file")?;
+    let lock = File::create(home.join(format!("{name}.lock")))
+        .context("failed to create the cluster's lock file")?;
     lock.lock().with_context(|| format!("failed to lock cluster name {name}"))?;
     Ok(lock)
 }
 
 /// Returns the path of a workspace binary from the same build as the running executable.
-pub fn program(name: &str) -> Result<PathBuf> {
+pub fn built_binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe().context("failed to find the current executable")?;
     let dirs = own.ancestors().skip(1).take(2);
     let found = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
-    found.ok_or_else(|| anyhow!("{name} not found next to {}; build the whole workspace first", own.display()))
+    found
+        .ok_or_else(|| anyhow!("{name} not found next to {}; build the whole workspace first", own.display()))
 }
 
 /// Returns the directory with the workspace binaries from the same build as the running executable.
-pub fn built_programs() -> Result<PathBuf> {
-    let clusterctl = program("clusterctl")?;
+pub fn built_binaries_dir() -> Result<PathBuf> {
+    let clusterctl = built_binary("clusterctl")?;
     Ok(clusterctl.parent().context("path of clusterctl has no parent directory")?.to_owned())
 }
 
 impl Cluster {
     /// Starts a cluster in its own directory, and waits until all nodes are ready.
-    fn start(name: &str, size: Size, hardware: Hardware<'_>, lock: File) -> Result<Cluster> {
+    fn start(name: &str, size: ClusterSize, hardware: NodeOptions<'_>, lock: File) -> Result<Cluster> {
         // The cluster's resource names are derived from the canonical path.
-        let dir = home().canonicalize()?.join(name);
+        let dir = clusters_dir().canonicalize()?.join(name);
         let layout = Layout { dir, schedulers: size.schedulers, nodes: size.nodes };
         let failpoints = layout.dir.join("failpoints");
         let mut cluster = Cluster {
             layout,
-            clusterctl: program("clusterctl")?,
+            clusterctl: built_binary("clusterctl")?,
             simulates_next: false,
-            marks: Marks::default(),
-            baseline: Baseline::default(),
+            markers: ClusterMarkers::default(),
+            baseline: LinkBaseline::default(),
             _lock: lock,
         };
         // Clean up after an earlier run that was killed.
@@ -162,11 +168,11 @@ impl Cluster {
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
         }
-        cluster.up_with(hardware.flags).inspect_err(|_| cluster.tell_story())?;
+        cluster.up_with(hardware.flags).inspect_err(|_| cluster.print_diagnostics())?;
         // Disable the load balancer, because most tests control placement themselves.
         cluster.ctl(&["balancer", "--mode", "off"])?;
-        cluster.marks = Marks::of(&cluster)?;
-        cluster.baseline = Baseline::of(&cluster)?;
+        cluster.markers = ClusterMarkers::of(&cluster)?;
+        cluster.baseline = LinkBaseline::of(&cluster)?;
         Ok(cluster)
     }
 
@@ -182,7 +188,7 @@ impl Cluster {
             &[&["local", "up", "--isolated", "--schedulers", &numbers[0], "--nodes", &numbers[1]], flags]
                 .concat(),
         )?;
-        wait::settled("all nodes to be ready", SOON, || {
+        wait::until_ok("all nodes to be ready", DEFAULT_TIMEOUT, || {
             let ready = self.nodes()?.iter().filter(|node| node.liveness == "ready").count();
             ensure!(ready == usize::from(nodes), "{ready} of {nodes} nodes are ready");
             Ok(())
@@ -250,31 +256,36 @@ impl Cluster {
 
     /// Runs `clusterctl` and returns its stdout. On failure, the error contains its stderr.
     pub fn ctl(&self, arguments: &[&str]) -> Result<String> {
-        self.ctl_with(arguments, b"")
+        self.ctl_with_stdin(arguments, b"")
     }
 
     /// Like [`Cluster::ctl`], but writes `input` to stdin.
-    pub fn ctl_with(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
+    pub fn ctl_with_stdin(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
         let output = self.ctl_output(arguments, input)?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "clusterctl {} failed: {}", arguments.join(" "), said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "clusterctl {} failed: {}", arguments.join(" "), stderr.trim());
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Runs `clusterctl`, expects exit code 1, and returns its stderr.
     pub fn ctl_refused(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
         let output = self.ctl_output(arguments, input)?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         let line = arguments.join(" ");
-        let printed = String::from_utf8_lossy(&output.stdout);
+        let stdout = String::from_utf8_lossy(&output.stdout);
         let code = output.status.code();
-        ensure!(code == Some(1), "clusterctl {line}: expected exit code 1, got {}; stderr: {said:?}, stdout: {printed:?}", output.status);
-        Ok(said)
+        ensure!(
+            code == Some(1),
+            "clusterctl {line}: expected exit code 1, got {}; stderr: {stderr:?}, stdout: {stdout:?}",
+            output.status
+        );
+        Ok(stderr)
     }
 
     /// Runs `clusterctl` to completion and returns its output, whatever the exit status.
     pub fn ctl_output(&self, arguments: &[&str], input: &[u8]) -> Result<Output> {
-        let mut child = self.command(arguments)?.stdin(Stdio::piped()).spawn().context("failed to start clusterctl")?;
+        let mut child =
+            self.command(arguments)?.stdin(Stdio::piped()).spawn().context("failed to start clusterctl")?;
         let mut stdin = child.stdin.take().context("stdin of clusterctl is not piped")?;
         let input = input.to_owned();
         // Ignore write errors: clusterctl may exit before it has read all input.
@@ -299,7 +310,8 @@ impl Cluster {
 
     fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
         let text = self.ctl(&["get", kind, "-o", "json"])?;
-        let list: List<T> = serde_json::from_str(&text).with_context(|| format!("failed to parse the list of {kind}: {text}"))?;
+        let list: List<T> = serde_json::from_str(&text)
+            .with_context(|| format!("failed to parse the list of {kind}: {text}"))?;
         Ok(list.items)
     }
 
@@ -347,7 +359,7 @@ impl Cluster {
 
     /// Applies a manifest with `clusterctl apply`.
     pub fn apply(&self, manifest: &str) -> Result<()> {
-        self.ctl_with(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes()).map(drop)
+        self.ctl_with_stdin(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes()).map(drop)
     }
 
     /// Imports an example image from `target/images`.
@@ -358,8 +370,8 @@ impl Cluster {
     }
 
     /// Waits up to 30 s until a task is running, and returns it.
-    pub fn running(&self, name: &str) -> Result<Task> {
-        wait::until(&format!("{name} to run"), SOON, || {
+    pub fn wait_running(&self, name: &str) -> Result<Task> {
+        wait::until(&format!("{name} to run"), DEFAULT_TIMEOUT, || {
             let task = self.task(name)?;
             let runs = task.phase == "running" && !task.node.is_empty();
             ensure!(runs, "task is {} on {:?}: {}", task.phase, task.node, task.message);
@@ -381,19 +393,24 @@ impl Cluster {
     }
 
     /// Waits up to a minute until a migration has completed or aborted.
-    pub fn migration_over(&self, name: &str) -> Result<Migration> {
+    pub fn wait_for_migration(&self, name: &str) -> Result<Migration> {
         wait::until(&format!("migration {name} to finish"), Duration::from_secs(60), || {
             let found = self.migrations()?.into_iter().find(|migration| migration.name == name);
             let migration = found.with_context(|| format!("migration {name} not found"))?;
-            ensure!(migration.is_over(), "migration is in phase {}", migration.phase);
+            ensure!(migration.is_finished(), "migration is in phase {}", migration.phase);
             Ok(Some(migration))
         })
     }
 
     /// Migrates a task and waits for completion. Fails if the migration is rejected or aborted.
-    pub fn moved(&self, task: &str, target: &str) -> Result<Migration> {
-        let migration = self.migration_over(&self.migrate(task, target)?)?;
-        ensure!(migration.phase == "cleaned", "migration ended in phase {}: {}", migration.phase, migration.failure);
+    pub fn migrate_and_wait(&self, task: &str, target: &str) -> Result<Migration> {
+        let migration = self.wait_for_migration(&self.migrate(task, target)?)?;
+        ensure!(
+            migration.phase == "cleaned",
+            "migration ended in phase {}: {}",
+            migration.phase,
+            migration.failure
+        );
         ensure!(self.task(task)?.node == target, "{task} is not on {target} after its migration");
         Ok(migration)
     }
@@ -409,7 +426,7 @@ impl Cluster {
         std::fs::write(&path, new).with_context(|| path.display().to_string())?;
         self.kill(node)?;
         self.ctl(&["local", "start", node])?;
-        wait::settled(&format!("{node} to restart"), SOON, || self.pid(node).map(drop))
+        wait::until_ok(&format!("{node} to restart"), DEFAULT_TIMEOUT, || self.pid(node).map(drop))
     }
 
     /// Returns the PID of a running scheduler or node agent.
@@ -430,22 +447,22 @@ impl Cluster {
     pub fn restart(&self, daemon: &str) -> Result<()> {
         let pid = self.pid(daemon)?;
         self.ctl(&["local", "kill", daemon, "--signal", "TERM"])?;
-        wait::settled(&format!("{daemon} to exit"), SOON, || {
+        wait::until_ok(&format!("{daemon} to exit"), DEFAULT_TIMEOUT, || {
             ensure!(self.pid(daemon).ok() != Some(pid), "daemon is still running");
             Ok(())
         })?;
         self.ctl(&["local", "start", daemon])?;
-        wait::settled(&format!("{daemon} to restart"), SOON, || self.pid(daemon).map(drop))
+        wait::until_ok(&format!("{daemon} to restart"), DEFAULT_TIMEOUT, || self.pid(daemon).map(drop))
     }
 
     /// Kills a scheduler or node agent with SIGKILL.
     pub fn kill(&self, daemon: &str) -> Result<()> {
-        process::kill_hard(self.pid(daemon)?)
+        process::kill_and_wait(self.pid(daemon)?)
     }
 
     /// Waits up to 30 s until a node's agent logs that an instance is silent (doesn't report its state).
-    pub fn finds_silent(&self, node: &str) -> Result<()> {
-        wait::settled("the agent to detect a silent instance", SOON, || {
+    pub fn wait_for_silent_instance(&self, node: &str) -> Result<()> {
+        wait::until_ok("the agent to detect a silent instance", DEFAULT_TIMEOUT, || {
             ensure!(self.log(node)?.contains("stage=Silent"), "agent has not logged a silent instance");
             Ok(())
         })
@@ -476,25 +493,26 @@ impl Cluster {
     }
 
     /// Starts a Redis counter client for `task` in the network namespace of node `from`.
-    pub fn count(&self, task: &str, from: &str) -> Result<Counting> {
-        Counting::start(Job {
+    pub fn start_counter(&self, task: &str, from: &str) -> Result<CounterClient> {
+        CounterClient::start(CounterConfig {
             netns: Some(self.netns(from)?),
             address: SocketAddr::new(self.task(task)?.ip.into(), 6379),
             key: "counter".into(),
-            limit: CLIENT_LIMIT,
+            limit: CLIENT_TIME_LIMIT,
         })
     }
 
     /// Sets a failpoint on a node. Dropping the returned guard removes it.
-    pub fn failpoint(&self, node: &str, point: Point, action: Action) -> Result<Failpoint> {
+    pub fn failpoint(&self, node: &str, point: FaultPoint, action: FaultAction) -> Result<Failpoint> {
         Failpoint::set(&self.dir().join("failpoints"), node, point, action)
     }
 
     /// Prints the cluster's objects and the tail of each daemon's log, for debugging a failure.
-    fn tell_story(&self) {
+    fn print_diagnostics(&self) {
         for kind in ["tasks", "nodes", "migrations", "events"] {
-            let said = self.ctl(&["get", kind, "-o", "wide"]).unwrap_or_else(|error| format!("{error:#}\n"));
-            eprint!("--- {kind}\n{said}");
+            let output =
+                self.ctl(&["get", kind, "-o", "wide"]).unwrap_or_else(|error| format!("{error:#}\n"));
+            eprint!("--- {kind}\n{output}");
         }
         for daemon in self.daemon_names() {
             let log = self.log(&daemon).unwrap_or_else(|error| format!("{error:#}"));

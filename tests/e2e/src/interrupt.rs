@@ -1,32 +1,35 @@
 //! Ctrl-C handling: tears down the test cluster before the process exits.
 
-use crate::cluster::{home, program};
+use crate::cluster::{built_binary, clusters_dir};
 use anyhow::{Context, Result};
 use nix::sys::signal::{SigSet, Signal};
 use std::process::Command;
 
 /// Makes SIGINT, SIGTERM and SIGHUP tear down the named cluster and then exit. Call this before starting any
 /// thread. Child processes don't inherit the blocked signals.
-pub fn takes_down(cluster: &'static str) -> Result<()> {
+pub fn teardown_on_signal(cluster: &'static str) -> Result<()> {
     let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().collect();
     signals.thread_block().context("failed to block signals")?;
     let wait = move || {
         if let Ok(signal) = signals.wait() {
             eprintln!("\n{signal}: cleaning up");
-            let down = program("clusterctl").map(|path| {
+            let down = built_binary("clusterctl").map(|path| {
                 Command::new(path)
                     .args(["local", "down"])
-                    .env("DRAY_LOCAL_DIR", home().join(cluster))
+                    .env("DRAY_LOCAL_DIR", clusters_dir().join(cluster))
                     .status()
             });
             if !matches!(down, Ok(Ok(status)) if status.success()) {
                 eprintln!("clusterctl local down failed: {down:?}");
             }
             // Only fault-injection files remain in the directory.
-            let _ = std::fs::remove_dir_all(home().join(cluster));
+            let _ = std::fs::remove_dir_all(clusters_dir().join(cluster));
             std::process::exit(128 + signal as i32);
         }
     };
-    std::thread::Builder::new().name("signals".into()).spawn(wait).context("failed to start the signal handler thread")?;
+    std::thread::Builder::new()
+        .name("signals".into())
+        .spawn(wait)
+        .context("failed to start the signal handler thread")?;
     Ok(())
 }

@@ -6,17 +6,18 @@
 //! - [`faults`] injects faults at known points, and [`link`] limits the nodes' bandwidth.
 //! - [`load`] packages and queries `dray-load`, a workload that verifies its own state.
 //! - [`soak`] runs random migrations with random faults.
-//! - [`stage`] runs a real application with a client container, and [`postgres`] verifies PostgreSQL with
+//! - [`app_fixture`] runs a real application with a client container, and [`postgres`] verifies PostgreSQL with
 //!   pgbench and SQL.
 //! - [`audit`] checks what actually runs on the nodes, independently of what the cluster reports.
 //! - [`leaks`] compares the host's resources before and after a test.
 //!
 //! The harness doesn't sleep for results: [`wait`] polls a condition until a deadline.
 
+pub mod app_fixture;
+pub mod churn;
 pub mod client;
 pub mod cluster;
 pub mod criu_log;
-pub mod dialling;
 pub mod interrupt;
 pub mod link;
 pub mod load;
@@ -27,7 +28,6 @@ pub mod process;
 pub mod registry;
 pub mod soak;
 pub mod speed;
-pub mod stage;
 pub mod talk;
 pub mod view;
 pub mod wait;

@@ -10,15 +10,15 @@ const LINK: &str = "eth0";
 
 /// A bandwidth limit on all nodes' links, removed on drop.
 #[derive(Debug)]
-pub struct Shaped {
+pub struct BandwidthLimit {
     namespaces: Vec<String>,
 }
 
-impl Shaped {
+impl BandwidthLimit {
     /// Limits each node's egress to `rate`. Like a switch, the link queues packets for 10 ms and then drops
     /// them.
-    pub fn all(cluster: &Cluster, rate: &str) -> Result<Shaped> {
-        let mut shaped = Shaped { namespaces: Vec::new() };
+    pub fn all(cluster: &Cluster, rate: &str) -> Result<BandwidthLimit> {
+        let mut shaped = BandwidthLimit { namespaces: Vec::new() };
         for node in cluster.node_names() {
             let namespace = format!("--net={}", cluster.netns(&node)?.display());
             let limits = ["rate", rate, "burst", "128kb", "latency", "10ms"];
@@ -29,7 +29,7 @@ impl Shaped {
     }
 }
 
-impl Drop for Shaped {
+impl Drop for BandwidthLimit {
     fn drop(&mut self) {
         for namespace in &self.namespaces {
             if let Err(error) = tc(namespace, &["qdisc", "del", "dev", LINK, "root"]) {
@@ -40,7 +40,11 @@ impl Drop for Shaped {
 }
 
 fn tc(namespace: &str, arguments: &[&str]) -> Result<()> {
-    let output = Command::new("nsenter").args([namespace, "tc"]).args(arguments).output().context("failed to run tc")?;
+    let output = Command::new("nsenter")
+        .args([namespace, "tc"])
+        .args(arguments)
+        .output()
+        .context("failed to run tc")?;
     ensure!(output.status.success(), "tc {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
@@ -62,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates() {
+    fn parses_tc_rates() {
         assert_eq!(bytes_per_second("1gbit"), Some(125e6));
         assert_eq!(bytes_per_second("100mbit"), Some(12.5e6));
         assert_eq!(bytes_per_second("fast"), None);

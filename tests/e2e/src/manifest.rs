@@ -107,9 +107,10 @@ spec:
 
 /// Sets `minReady` to zero in a manifest, so that rolling updates don't wait.
 #[must_use]
-pub fn hurried(manifest: &str) -> String {
+pub fn without_min_ready(manifest: &str) -> String {
     format!("{manifest}  update: {{ minReady: 0s }}\n")
 }
 
 /// A shell script that prints an incrementing counter ten times per second and exits on SIGTERM.
-pub const COUNT: &str = "trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";
+pub const COUNTER_SCRIPT: &str =
+    "trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";

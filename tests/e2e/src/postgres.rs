@@ -3,8 +3,8 @@
 //! pgbench keeps its connections open and never reconnects. Each transaction adds the same amount to an
 //! account, a teller and a branch, and inserts a history row, so a SQL query can check consistency.
 
-use crate::client::{Stall, Tally};
-use crate::stage::Stage;
+use crate::app_fixture::AppFixture;
+use crate::client::{ClientStats, SlowReply};
 use anyhow::{Context, Result, ensure};
 
 /// Number of connections that pgbench holds open.
@@ -12,13 +12,13 @@ pub const CONNECTIONS: u32 = 8;
 /// Path prefix of pgbench's per-transaction logs, one file per thread.
 const LOG: &str = "/tmp/transactions";
 /// Transactions faster than this are not recorded individually.
-const STALL_US: u64 = 5_000;
+const SLOW_TRANSACTION_US: u64 = 5_000;
 
 /// The result of the SQL consistency check on pgbench's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Books {
+pub struct DatabaseTotals {
     /// Whether the account, teller and branch balances each add up to the sum of the history.
-    pub balance: bool,
+    pub balances_match: bool,
     /// Number of rows in the history table.
     pub transactions: u64,
     /// Size of the database.
@@ -27,27 +27,30 @@ pub struct Books {
     pub checksum_failures: u64,
 }
 
-const BOOKS: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = s AND (SELECT sum(tbalance) FROM pgbench_tellers) = s
+const TOTALS_QUERY: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = s AND (SELECT sum(tbalance) FROM pgbench_tellers) = s
     AND (SELECT sum(bbalance) FROM pgbench_branches) = s, n, pg_database_size('postgres'),
     (SELECT coalesce(sum(checksum_failures), 0) FROM pg_stat_database)
     FROM (SELECT coalesce(sum(delta), 0) AS s, count(*) AS n FROM pgbench_history) AS history";
 
 /// Returns the connection flags for PostgreSQL's client tools.
-fn host(stage: &Stage<'_>) -> Result<String> {
+fn connection_flags(stage: &AppFixture<'_>) -> Result<String> {
     Ok(format!("-h {} -U postgres", stage.ip()?))
 }
 
 /// Waits up to a minute for PostgreSQL, then creates pgbench's tables. Each unit of `scale` adds 100,000
 /// accounts (15 MB).
-pub fn fill(stage: &Stage<'_>, scale: u32) -> Result<()> {
-    let host = host(stage)?;
-    stage.answers(&format!("psql {host} -c 'SELECT 1'"))?;
-    stage.run(&format!("pgbench {host} -i -q -s {scale} >/dev/null 2>&1")).context("pgbench -i failed").map(drop)
+pub fn init_pgbench(stage: &AppFixture<'_>, scale: u32) -> Result<()> {
+    let host = connection_flags(stage)?;
+    stage.run_until_ok(&format!("psql {host} -c 'SELECT 1'"))?;
+    stage
+        .run(&format!("pgbench {host} -i -q -s {scale} >/dev/null 2>&1"))
+        .context("pgbench -i failed")
+        .map(drop)
 }
 
 /// Returns a script that runs pgbench until `/tmp/stop` exists, and then prints pgbench's summary.
-pub fn work(stage: &Stage<'_>) -> Result<String> {
-    let host = host(stage)?;
+pub fn pgbench_script(stage: &AppFixture<'_>) -> Result<String> {
+    let host = connection_flags(stage)?;
     // pgbench treats SIGALRM as the end of its run time, so each connection finishes its transaction.
     Ok(format!(
         "rm -f {LOG}*
@@ -59,25 +62,29 @@ pub fn work(stage: &Stage<'_>) -> Result<String> {
 
 /// Builds client statistics from pgbench's summary and transaction log. `last` is the number of transactions
 /// that the server holds.
-pub fn tally(stage: &Stage<'_>, printed: &str, books: Books) -> Result<Tally> {
-    let slow = stage.run(&format!("cat {LOG}.* | awk '$3 >= {STALL_US} {{ print $3, $5, $6 }}'"))?;
-    let stalls = slow.lines().map(|line| stall(line).with_context(|| format!("invalid line in pgbench's log: {line:?}")));
-    Ok(Tally {
-        requests: done(printed).with_context(|| format!("no transaction count in pgbench's output: {printed}"))?,
-        last: books.transactions,
-        errors: complaints(printed),
+pub fn pgbench_stats(stage: &AppFixture<'_>, summary: &str, totals: DatabaseTotals) -> Result<ClientStats> {
+    let slow =
+        stage.run(&format!("cat {LOG}.* | awk '$3 >= {SLOW_TRANSACTION_US} {{ print $3, $5, $6 }}'"))?;
+    let stalls = slow.lines().map(|line| {
+        parse_slow_transaction(line).with_context(|| format!("invalid line in pgbench's log: {line:?}"))
+    });
+    Ok(ClientStats {
+        requests: processed_count(summary)
+            .with_context(|| format!("no transaction count in pgbench's output: {summary}"))?,
+        last: totals.transactions,
+        errors: error_lines(summary),
         stalls: stalls.collect::<Result<_>>()?,
     })
 }
 
 /// Parses the number of acknowledged transactions from pgbench's summary.
-fn done(printed: &str) -> Option<u64> {
+fn processed_count(printed: &str) -> Option<u64> {
     after(printed, "number of transactions actually processed: ")?.parse().ok()
 }
 
 /// Returns the lines of pgbench's output that report errors, including a nonzero count of failed
 /// transactions.
-fn complaints(printed: &str) -> Vec<String> {
+fn error_lines(printed: &str) -> Vec<String> {
     let bad = |line: &&str| {
         let line = line.to_ascii_lowercase();
         ["error", "abort", "fatal", "warning"].iter().any(|word| line.contains(word))
@@ -94,26 +101,26 @@ fn after<'t>(text: &'t str, start: &str) -> Option<&'t str> {
 }
 
 /// Parses `TOOK_US SECONDS MICROSECONDS`: a transaction's latency and its completion time.
-fn stall(line: &str) -> Option<Stall> {
+fn parse_slow_transaction(line: &str) -> Option<SlowReply> {
     let mut numbers = line.split(' ').map(|word| word.parse::<u64>().ok());
     let mut next = || numbers.next().flatten();
     let (took_us, seconds, micros) = (next()?, next()?, next()?);
-    Some(Stall { at_us: (seconds * 1_000_000 + micros).checked_sub(took_us)?, took_us })
+    Some(SlowReply { at_us: (seconds * 1_000_000 + micros).checked_sub(took_us)?, took_us })
 }
 
 /// Runs the SQL consistency check.
-pub fn books(stage: &Stage<'_>) -> Result<Books> {
-    let answer = stage.run(&format!("psql {} -A -t -c \"{BOOKS}\"", host(stage)?))?;
-    read_books(answer.trim()).with_context(|| format!("unexpected psql output: {answer}"))
+pub fn query_totals(stage: &AppFixture<'_>) -> Result<DatabaseTotals> {
+    let answer = stage.run(&format!("psql {} -A -t -c \"{TOTALS_QUERY}\"", connection_flags(stage)?))?;
+    parse_totals(answer.trim()).with_context(|| format!("unexpected psql output: {answer}"))
 }
 
 /// Parses a psql row such as `t|4711|80000000|0`.
-fn read_books(line: &str) -> Option<Books> {
+fn parse_totals(line: &str) -> Option<DatabaseTotals> {
     let [balance, transactions, bytes, checksum_failures] = line.split('|').collect::<Vec<_>>()[..] else {
         return None;
     };
-    Some(Books {
-        balance: balance == "t",
+    Some(DatabaseTotals {
+        balances_match: balance == "t",
         transactions: transactions.parse().ok()?,
         bytes: bytes.parse().ok()?,
         checksum_failures: checksum_failures.parse().ok()?,
@@ -121,16 +128,22 @@ fn read_books(line: &str) -> Option<Books> {
 }
 
 /// Runs `pg_amcheck` to verify the structure of every table and index, and that every row is indexed.
-pub fn check_files(stage: &Stage<'_>) -> Result<()> {
-    let check = format!("pg_amcheck {} --install-missing --heapallindexed postgres", host(stage)?);
+pub fn check_files(stage: &AppFixture<'_>) -> Result<()> {
+    let check =
+        format!("pg_amcheck {} --install-missing --heapallindexed postgres", connection_flags(stage)?);
     stage.run(&check).context("pg_amcheck failed").map(drop)
 }
 
 /// Checks that pgbench saw no errors, and that no transaction was lost, duplicated or corrupted.
-pub fn judge(tally: &Tally, books: Books) -> Result<()> {
+pub fn verify_consistency(tally: &ClientStats, totals: DatabaseTotals) -> Result<()> {
     ensure!(tally.errors.is_empty(), "pgbench saw errors: {}", tally.errors.join("; "));
-    ensure!(tally.last == tally.requests, "history has {} rows, but {} transactions were acknowledged", tally.last, tally.requests);
-    ensure!(books.balance && books.checksum_failures == 0, "database is inconsistent: {books:?}");
+    ensure!(
+        tally.last == tally.requests,
+        "history has {} rows, but {} transactions were acknowledged",
+        tally.last,
+        tally.requests
+    );
+    ensure!(totals.balances_match && totals.checksum_failures == 0, "database is inconsistent: {totals:?}");
     Ok(())
 }
 
@@ -138,7 +151,7 @@ pub fn judge(tally: &Tally, books: Books) -> Result<()> {
 mod tests {
     use super::*;
 
-    const SAID: &str = "pgbench (15.14 (Debian 15.14-0+deb12u1))
+    const PGBENCH_OUTPUT: &str = "pgbench (15.14 (Debian 15.14-0+deb12u1))
 transaction type: <builtin: TPC-B (sort of)>
 maximum number of tries: 1
 number of transactions actually processed: 4711
@@ -146,39 +159,44 @@ number of failed transactions: 0 (0.000%)
 latency average = 7.120 ms";
 
     #[test]
-    fn what_pgbench_says_is_counted_and_its_complaints_are_kept() {
-        assert_eq!((done(SAID), complaints(SAID)), (Some(4711), vec![]));
+    fn parses_pgbench_count_and_errors() {
+        assert_eq!((processed_count(PGBENCH_OUTPUT), error_lines(PGBENCH_OUTPUT)), (Some(4711), vec![]));
         for complaint in [
             "number of failed transactions: 2 (0.100%)",
             "pgbench: error: client 3 aborted in command 4 (SQL) of script 0; perhaps the backend died",
             "Run was aborted; the above results are incomplete.",
         ] {
-            assert_eq!(complaints(&format!("{SAID}\n{complaint}")), [complaint]);
+            assert_eq!(error_lines(&format!("{PGBENCH_OUTPUT}\n{complaint}")), [complaint]);
         }
-        assert_eq!(done("pgbench: error: connection refused"), None);
+        assert_eq!(processed_count("pgbench: error: connection refused"), None);
     }
 
     #[test]
-    fn a_line_of_the_log_says_when_a_transaction_ended() {
+    fn parses_transaction_log_line() {
         for (line, read) in [
-            ("61000 1700000000 61007", Some(Stall { at_us: 1_700_000_000_000_007, took_us: 61_000 })),
+            ("61000 1700000000 61007", Some(SlowReply { at_us: 1_700_000_000_000_007, took_us: 61_000 })),
             ("61000 1700000000", None),
             ("x 1 2", None),
         ] {
-            assert_eq!(stall(line), read, "{line}");
+            assert_eq!(parse_slow_transaction(line), read, "{line}");
         }
     }
 
     #[test]
-    fn what_psql_answers_is_read() {
-        let books = Books { balance: true, transactions: 4711, bytes: 80_000_000, checksum_failures: 0 };
+    fn parses_psql_totals() {
+        let totals = DatabaseTotals {
+            balances_match: true,
+            transactions: 4711,
+            bytes: 80_000_000,
+            checksum_failures: 0,
+        };
         for (line, read) in [
-            ("t|4711|80000000|0", Some(books)),
-            ("f|4711|80000000|0", Some(Books { balance: false, ..books })),
-            ("|4711|80000000|0", Some(Books { balance: false, ..books })),
+            ("t|4711|80000000|0", Some(totals)),
+            ("f|4711|80000000|0", Some(DatabaseTotals { balances_match: false, ..totals })),
+            ("|4711|80000000|0", Some(DatabaseTotals { balances_match: false, ..totals })),
             ("t|4711|80000000", None),
         ] {
-            assert_eq!(read_books(line), read, "{line}");
+            assert_eq!(parse_totals(line), read, "{line}");
         }
     }
 }

@@ -26,7 +26,11 @@ impl Cluster {
         command.args([&namespace, "sh", "-euc", READ_AS_NOBODY, "sh"]).arg(data_dir);
         let output = command.output().context("failed to run nsenter")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        ensure!(output.stdout.is_empty(), "found world-readable files: {}", String::from_utf8_lossy(&output.stdout));
+        ensure!(
+            output.stdout.is_empty(),
+            "found world-readable files: {}",
+            String::from_utf8_lossy(&output.stdout)
+        );
         Ok(())
     }
 }

@@ -56,7 +56,7 @@ impl Process {
 
     /// Returns whether the command line contains a path under `dir`.
     #[must_use]
-    pub fn names(&self, dir: &Path) -> bool {
+    pub fn has_argument_under(&self, dir: &Path) -> bool {
         self.arguments.iter().any(|argument| Path::new(argument).starts_with(dir))
     }
 
@@ -71,12 +71,12 @@ impl Process {
 #[must_use]
 pub fn daemons_of(dir: &Path) -> Vec<i32> {
     let daemons: Vec<Process> = all().into_iter().filter(|process| process.is_daemon_of(dir)).collect();
-    originals(daemons.iter().map(|process| (process.pid, parent_of(process.pid))).collect())
+    without_forks(daemons.iter().map(|process| (process.pid, parent_of(process.pid))).collect())
 }
 
 /// Takes (PID, parent PID) pairs and drops the processes whose parent is also in the list. Between fork and
 /// exec, such a child looks like its parent.
-fn originals(found: Vec<(i32, Option<i32>)>) -> Vec<i32> {
+fn without_forks(found: Vec<(i32, Option<i32>)>) -> Vec<i32> {
     let pids: BTreeSet<i32> = found.iter().map(|(pid, _)| *pid).collect();
     let original = |(pid, parent): (i32, Option<i32>)| {
         parent.is_none_or(|parent| !pids.contains(&parent)).then_some(pid)
@@ -90,7 +90,7 @@ fn parent_of(pid: i32) -> Option<i32> {
 
 /// Returns the PIDs of the CRIU processes that `parent` has started.
 #[must_use]
-pub fn crius_of(parent: i32) -> Vec<i32> {
+pub fn criu_children(parent: i32) -> Vec<i32> {
     let theirs = |process: &Process| parent_of(process.pid) == Some(parent);
     // Once CRIU has received a request, its process title contains "--rpc".
     let is_criu = |process: &Process| process.arguments.iter().any(|title| title.contains("--rpc"));
@@ -123,20 +123,21 @@ fn field(pid: i32, name: &str) -> Option<String> {
 
 /// Keeps a process stopped with SIGSTOP, and sends SIGCONT on drop.
 #[derive(Debug)]
-pub struct Stopped(OwnedFd);
+pub struct StoppedProcess(OwnedFd);
 
-impl Stopped {
+impl StoppedProcess {
     /// Sends SIGSTOP to `pid`.
-    pub fn stop(pid: i32) -> Result<Stopped> {
+    pub fn stop(pid: i32) -> Result<StoppedProcess> {
         let known = Pid::from_raw(pid).with_context(|| format!("invalid PID {pid}"))?;
-        let process =
-            pidfd_open(known, PidfdFlags::empty()).with_context(|| format!("failed to open a pidfd for process {pid}"))?;
-        pidfd_send_signal(&process, Signal::STOP).with_context(|| format!("failed to send SIGSTOP to process {pid}"))?;
-        Ok(Stopped(process))
+        let process = pidfd_open(known, PidfdFlags::empty())
+            .with_context(|| format!("failed to open a pidfd for process {pid}"))?;
+        pidfd_send_signal(&process, Signal::STOP)
+            .with_context(|| format!("failed to send SIGSTOP to process {pid}"))?;
+        Ok(StoppedProcess(process))
     }
 }
 
-impl Drop for Stopped {
+impl Drop for StoppedProcess {
     fn drop(&mut self) {
         // The process may already have exited.
         let _ = pidfd_send_signal(&self.0, Signal::CONT);
@@ -179,25 +180,29 @@ pub fn is_dying(pid: i32) -> bool {
 #[must_use]
 pub fn is_frozen(pid: i32) -> bool {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/cgroup")) else { return true };
-    let says = |file: &str, words: &str| std::fs::read_to_string(file).is_ok_and(|said| said.contains(words));
+    let file_contains =
+        |file: &str, words: &str| std::fs::read_to_string(file).is_ok_and(|message| message.contains(words));
     text.lines().filter_map(|line| line.split_once(':')).any(|(_, line)| match line.split_once(':') {
-        Some(("freezer", path)) => says(&format!("/sys/fs/cgroup/freezer{path}/freezer.state"), "FROZEN"),
+        Some(("freezer", path)) => {
+            file_contains(&format!("/sys/fs/cgroup/freezer{path}/freezer.state"), "FROZEN")
+        }
         Some(("", path)) => ["", "/unified"]
             .iter()
-            .any(|top| says(&format!("/sys/fs/cgroup{top}{path}/cgroup.events"), "frozen 1")),
+            .any(|top| file_contains(&format!("/sys/fs/cgroup{top}{path}/cgroup.events"), "frozen 1")),
         Some(_) | None => false,
     })
 }
 
 /// Sends SIGKILL and waits up to 10 s until all threads have exited. Waits on a pidfd, because a process with
 /// no memory or command line in `/proc` may still be closing its files.
-pub fn kill_hard(pid: i32) -> Result<()> {
+pub fn kill_and_wait(pid: i32) -> Result<()> {
     let known = Pid::from_raw(pid).with_context(|| format!("invalid PID {pid}"))?;
     let process = match pidfd_open(known, PidfdFlags::empty()) {
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         opened => opened.with_context(|| format!("failed to open a pidfd for process {pid}"))?,
     };
-    pidfd_send_signal(&process, Signal::KILL).with_context(|| format!("failed to send SIGKILL to process {pid}"))?;
+    pidfd_send_signal(&process, Signal::KILL)
+        .with_context(|| format!("failed to send SIGKILL to process {pid}"))?;
     let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
     let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&limit)))?;
     ensure!(ended == 1, "process {pid} did not exit within 10 s of SIGKILL");
@@ -210,9 +215,9 @@ mod tests {
 
     /// Regression test for soak seed 1117.
     #[test]
-    fn a_fork_that_has_not_become_another_program_is_no_second_daemon() {
-        assert_eq!(originals(vec![(10, Some(1)), (17, Some(10))]), [10]);
-        assert_eq!(originals(vec![(10, Some(1)), (17, Some(1))]), [10, 17]);
-        assert_eq!(originals(vec![(10, None)]), [10]);
+    fn fork_before_exec_is_not_a_second_daemon() {
+        assert_eq!(without_forks(vec![(10, Some(1)), (17, Some(10))]), [10]);
+        assert_eq!(without_forks(vec![(10, Some(1)), (17, Some(1))]), [10, 17]);
+        assert_eq!(without_forks(vec![(10, None)]), [10]);
     }
 }

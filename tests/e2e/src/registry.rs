@@ -1,9 +1,9 @@
 //! Runs Debian's `docker-registry` in the network namespace of a cluster's `client` member, and builds test
 //! images for it.
 
-pub mod front;
+pub mod proxy;
 
-use crate::client::{connected, enter};
+use crate::client::{connect_from, enter_netns};
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, anyhow, ensure};
 use container_image::{Digest, OCI_MANIFEST, Platform};
@@ -72,7 +72,9 @@ impl Registry {
         command.arg(format!("--net={}", netns.display())).args(["docker-registry", "serve"]).arg(file);
         let process = command.current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let registry = Registry { address, netns, process };
-        registry.connect().context("failed to connect to the test registry; is docker-registry installed?")?;
+        registry
+            .connect()
+            .context("failed to connect to the test registry; is docker-registry installed?")?;
         Ok(registry)
     }
 
@@ -118,37 +120,43 @@ impl Registry {
     pub fn put_manifest(&self, reference: &str, manifest: &Value) -> Result<Value> {
         let (format, bytes) =
             (manifest["mediaType"].as_str().context("manifest has no mediaType")?, manifest.to_string());
-        self.ask(&format!("PUT /v2/{}", reference.replace(':', "/manifests/")), format, bytes.as_bytes())?;
+        self.send_request(
+            &format!("PUT /v2/{}", reference.replace(':', "/manifests/")),
+            format,
+            bytes.as_bytes(),
+        )?;
         Ok(descriptor(format, bytes.as_bytes()))
     }
 
     /// Pushes a blob to the repository of `name:tag`, and returns its descriptor.
     pub fn put_blob(&self, reference: &str, format: &str, bytes: &[u8]) -> Result<Value> {
         let (name, digest) = (reference.split(':').next().unwrap_or_default(), Digest::of(bytes));
-        if self.ask(&format!("HEAD /v2/{name}/blobs/{digest}"), format, b"").is_err() {
-            let answer = self.ask(&format!("POST /v2/{name}/blobs/uploads/"), format, b"")?;
-            let place =
-                answer.lines().find_map(|line| line.strip_prefix("Location: ")).context("upload response has no Location header")?;
-            self.ask(&format!("PUT {place}&digest={digest}"), "application/octet-stream", bytes)?;
+        if self.send_request(&format!("HEAD /v2/{name}/blobs/{digest}"), format, b"").is_err() {
+            let response = self.send_request(&format!("POST /v2/{name}/blobs/uploads/"), format, b"")?;
+            let location = response
+                .lines()
+                .find_map(|line| line.strip_prefix("Location: "))
+                .context("upload response has no Location header")?;
+            self.send_request(&format!("PUT {location}&digest={digest}"), "application/octet-stream", bytes)?;
         }
         Ok(descriptor(format, bytes))
     }
 
-    fn ask(&self, request: &str, format: &str, body: &[u8]) -> Result<String> {
-        let (mut stream, host, length, mut answer) =
+    fn send_request(&self, request: &str, format: &str, body: &[u8]) -> Result<String> {
+        let (mut stream, host, length, mut response) =
             (self.connect()?, self.address, body.len(), String::new());
         write!(
             stream,
             "{request} HTTP/1.0\r\nHost: {host}\r\nContent-Type: {format}\r\nContent-Length: {length}\r\n\r\n"
         )?;
         stream.write_all(body)?;
-        stream.read_to_string(&mut answer)?;
-        ensure!(answer.starts_with("HTTP/1.0 2"), "{request} failed: {answer}");
-        Ok(answer)
+        stream.read_to_string(&mut response)?;
+        ensure!(response.starts_with("HTTP/1.0 2"), "{request} failed: {response}");
+        Ok(response)
     }
 
     fn connect(&self) -> Result<TcpStream> {
-        inside(&self.netns, || connected(None, self.address))
+        in_netns(&self.netns, || connect_from(None, self.address))
     }
 }
 
@@ -162,13 +170,13 @@ impl Drop for Registry {
 impl Layer {
     /// Builds a layer with a shell and a few commands. Requires busybox-static on the host.
     pub fn shell() -> Result<Layer> {
-        Layer::made_by(
+        Layer::from_script(
             "mkdir bin; cp /bin/busybox bin; for name in sh cat sleep true; do ln -s busybox bin/$name; done",
         )
     }
 
     /// Builds a layer from the files that `script` creates in an empty directory.
-    pub fn made_by(script: &str) -> Result<Layer> {
+    pub fn from_script(script: &str) -> Result<Layer> {
         let dir = tempfile::tempdir()?;
         sh(
             dir.path(),
@@ -188,8 +196,8 @@ pub fn sh(dir: &Path, script: &str) -> Result<String> {
 
 /// Runs `work` on a thread in a network namespace. Threads and processes that it starts inherit the
 /// namespace.
-pub fn inside<T: Send>(netns: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    let ended = std::thread::scope(|scope| scope.spawn(|| enter(netns).and_then(|()| work())).join());
+pub fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let ended = std::thread::scope(|scope| scope.spawn(|| enter_netns(netns).and_then(|()| work())).join());
     ended.map_err(|_| anyhow!("network namespace thread panicked"))?
 }
 

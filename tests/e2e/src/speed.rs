@@ -1,6 +1,6 @@
 //! Measures connection rate, single-connection throughput and DNS latency.
 
-use crate::talk::ANSWER_LIMIT;
+use crate::talk::REPLY_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -13,7 +13,7 @@ const BLOCK: usize = 64 << 10;
 
 /// The performance of one client against an echo server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Speed {
+pub struct NetworkSpeed {
     /// Sequential connections per second, each with one round trip.
     pub connects_per_s: f64,
     /// Megabytes per second echoed over one connection.
@@ -22,7 +22,7 @@ pub struct Speed {
 
 /// Results of a DNS benchmark.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Asked {
+pub struct DnsStats {
     /// Sequential queries answered per second.
     pub per_s: f64,
     /// 99th-percentile query latency.
@@ -30,15 +30,22 @@ pub struct Asked {
 }
 
 /// Benchmarks an echo server, spending half of `how_long` on connection rate and half on throughput.
-pub fn speed(to: &str, how_long: Duration) -> Result<Speed> {
-    let to = to.to_socket_addrs().with_context(|| format!("failed to resolve {to}"))?.next().context("name resolved to no address")?;
-    Ok(Speed { connects_per_s: connects(to, how_long / 2)?, megabytes_per_s: throughput(to, how_long / 2)? })
+pub fn speed(to: &str, how_long: Duration) -> Result<NetworkSpeed> {
+    let to = to
+        .to_socket_addrs()
+        .with_context(|| format!("failed to resolve {to}"))?
+        .next()
+        .context("name resolved to no address")?;
+    Ok(NetworkSpeed {
+        connects_per_s: connects(to, how_long / 2)?,
+        megabytes_per_s: throughput(to, how_long / 2)?,
+    })
 }
 
 fn connects(to: SocketAddr, how_long: Duration) -> Result<f64> {
-    let (began, mut count) = (Instant::now(), 0_u32);
-    while began.elapsed() < how_long {
-        let mut stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)?;
+    let (started, mut count) = (Instant::now(), 0_u32);
+    while started.elapsed() < how_long {
+        let mut stream = TcpStream::connect_timeout(&to, REPLY_TIMEOUT)?;
         // Close with RST. Otherwise each port stays in TIME_WAIT for a minute, until none are left.
         setsockopt(&stream, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
         let mut answer = [0; 4];
@@ -47,25 +54,25 @@ fn connects(to: SocketAddr, how_long: Duration) -> Result<f64> {
         ensure!(&answer == b"dray", "unexpected echo from {to}: {answer:?}");
         count += 1;
     }
-    Ok(f64::from(count) / began.elapsed().as_secs_f64())
+    Ok(f64::from(count) / started.elapsed().as_secs_f64())
 }
 
 fn throughput(to: SocketAddr, how_long: Duration) -> Result<f64> {
-    let mut stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)?;
+    let mut stream = TcpStream::connect_timeout(&to, REPLY_TIMEOUT)?;
     let mut sender = stream.try_clone()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let sending = std::thread::spawn(move || {
         let block = vec![0x64; BLOCK];
-        while began.elapsed() < how_long {
+        while started.elapsed() < how_long {
             sender.write_all(&block)?;
         }
         sender.shutdown(Shutdown::Write)
     });
     let (mut block, mut bytes) = (vec![0; BLOCK], 0);
-    while began.elapsed() < how_long {
+    while started.elapsed() < how_long {
         bytes += stream.read(&mut block)?;
     }
-    let rate = f64::from(u32::try_from(bytes >> 10)?) * 1.024e-3 / began.elapsed().as_secs_f64();
+    let rate = f64::from(u32::try_from(bytes >> 10)?) * 1.024e-3 / started.elapsed().as_secs_f64();
     // Drain the data in flight, which would otherwise block the sender.
     while stream.read(&mut block).is_ok_and(|length| length > 0) {}
     sending.join().map_err(|_| anyhow::anyhow!("sender thread panicked"))??;
@@ -74,26 +81,31 @@ fn throughput(to: SocketAddr, how_long: Duration) -> Result<f64> {
 
 /// Queries a DNS server for the A record of `name`, at least once and repeatedly for `how_long`. Fails if a
 /// query takes over a second or returns no address.
-pub fn ask(server: SocketAddr, name: &str, how_long: Duration) -> Result<Asked> {
+pub fn benchmark_dns(server: SocketAddr, name: &str, how_long: Duration) -> Result<DnsStats> {
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     socket.connect(server)?;
-    let (began, mut took, mut answer) = (Instant::now(), Vec::new(), [0; 512]);
-    while took.is_empty() || began.elapsed() < how_long {
+    let (started, mut took, mut answer) = (Instant::now(), Vec::new(), [0; 512]);
+    while took.is_empty() || started.elapsed() < how_long {
         let asked = Instant::now();
-        socket.send(&question(name))?;
-        let length = socket.recv(&mut answer).with_context(|| format!("no response from DNS server {server} for {name}"))?;
+        socket.send(&encode_query(name))?;
+        let length = socket
+            .recv(&mut answer)
+            .with_context(|| format!("no response from DNS server {server} for {name}"))?;
         // RFC 1035, 4.1.1: RCODE is the low four bits of the flags, and ANCOUNT follows QDCOUNT.
-        ensure!(length > 12 && answer[3] & 15 == 0 && answer[7] > 0, "DNS server {server} returned no address for {name}");
+        ensure!(
+            length > 12 && answer[3] & 15 == 0 && answer[7] > 0,
+            "DNS server {server} returned no address for {name}"
+        );
         took.push(asked.elapsed().as_secs_f64() * 1e6);
     }
-    let per_s = f64::from(u32::try_from(took.len())?) / began.elapsed().as_secs_f64();
+    let per_s = f64::from(u32::try_from(took.len())?) / started.elapsed().as_secs_f64();
     took.sort_by(f64::total_cmp);
-    Ok(Asked { per_s, p99_us: took[took.len() * 99 / 100] })
+    Ok(DnsStats { per_s, p99_us: took[took.len() * 99 / 100] })
 }
 
 /// Encodes a DNS query for an A record (RFC 1035).
-fn question(name: &str) -> Vec<u8> {
+fn encode_query(name: &str) -> Vec<u8> {
     let labels = name.split('.').flat_map(|label| {
         let length = u8::try_from(label.len()).unwrap_or(u8::MAX);
         [length].into_iter().chain(label.bytes())

@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 pub const IMAGE: &str = "talk:1";
 
 /// Timeout for a TCP reply, longer than any migration may take.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which an unanswered datagram counts as lost.
-const DATAGRAM_LIMIT: Duration = Duration::from_millis(500);
+const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay between two rounds of requests.
-const PAUSE: Duration = Duration::from_millis(20);
+const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of errors to record.
 const ERRORS_MAX: usize = 5;
 
 /// The results of an echo client run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
+pub struct EchoStats {
     /// Number of connections opened.
     pub connections: usize,
     /// The distinct peer addresses of the connections.
@@ -41,9 +41,11 @@ pub struct Said {
 
 /// Runs a TCP and UDP echo server on `port` forever.
 pub fn serve(port: u16) -> Result<()> {
-    let listener = TcpListener::bind(("0.0.0.0", port)).with_context(|| format!("failed to listen on TCP port {port}"))?;
+    let listener = TcpListener::bind(("0.0.0.0", port))
+        .with_context(|| format!("failed to listen on TCP port {port}"))?;
     listener.set_nonblocking(true)?;
-    let datagrams = UdpSocket::bind(("0.0.0.0", port)).with_context(|| format!("failed to bind UDP port {port}"))?;
+    let datagrams =
+        UdpSocket::bind(("0.0.0.0", port)).with_context(|| format!("failed to bind UDP port {port}"))?;
     let mut streams: Vec<TcpStream> = Vec::new();
     let mut buffer = vec![0; 64 << 10];
     loop {
@@ -60,9 +62,7 @@ pub fn serve(port: u16) -> Result<()> {
             datagrams.send_to(&buffer[..length], from)?;
         }
         let mut ready_streams = ready[2..].iter();
-        streams.retain_mut(|stream| {
-            ready_streams.next() != Some(&true) || send_back(stream, &mut buffer).is_ok()
-        });
+        streams.retain_mut(|stream| ready_streams.next() != Some(&true) || echo(stream, &mut buffer).is_ok());
         if ready[0] {
             // Drain the accept queue, since many connections arrive at once.
             streams.extend(std::iter::from_fn(|| Some(listener.accept().ok()?.0)));
@@ -70,7 +70,7 @@ pub fn serve(port: u16) -> Result<()> {
     }
 }
 
-fn send_back(stream: &mut TcpStream, buffer: &mut [u8]) -> std::io::Result<()> {
+fn echo(stream: &mut TcpStream, buffer: &mut [u8]) -> std::io::Result<()> {
     match stream.read(buffer)? {
         0 => Err(ErrorKind::UnexpectedEof.into()),
         length => stream.write_all(&buffer[..length]),
@@ -79,67 +79,70 @@ fn send_back(stream: &mut TcpStream, buffer: &mut [u8]) -> std::io::Result<()> {
 
 /// How the echo client connects to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum How {
+pub enum ConnectionMode {
     /// Use this many persistent TCP connections.
-    Connections(usize),
+    Persistent(usize),
     /// Open a new TCP connection for each request.
-    Anew,
+    PerRequest,
     /// Use UDP.
     Datagrams,
 }
 
 /// Sends numbers to an echo server until `how_long` has passed or errors occur. Fails if a persistent
 /// connection can't be opened.
-pub fn call(to: &str, how: How, how_long: Duration) -> Result<Said> {
-    let address =
-        to.to_socket_addrs().with_context(|| format!("failed to resolve {to}"))?.next().context("name resolved to no address")?;
-    match how {
-        How::Connections(connections) => call_by_streams(address, connections, how_long),
-        How::Anew => call_anew(address, how_long),
-        How::Datagrams => call_by_datagrams(address, how_long),
+pub fn run_client(to: &str, mode: ConnectionMode, how_long: Duration) -> Result<EchoStats> {
+    let address = to
+        .to_socket_addrs()
+        .with_context(|| format!("failed to resolve {to}"))?
+        .next()
+        .context("name resolved to no address")?;
+    match mode {
+        ConnectionMode::Persistent(connections) => run_persistent(address, connections, how_long),
+        ConnectionMode::PerRequest => run_per_request(address, how_long),
+        ConnectionMode::Datagrams => run_udp(address, how_long),
     }
 }
 
-fn call_anew(to: SocketAddr, how_long: Duration) -> Result<Said> {
-    let mut said = Said { peers: vec![to], ..Said::default() };
+fn run_per_request(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
+    let mut stats = EchoStats { peers: vec![to], ..EchoStats::default() };
     let ends = Instant::now() + how_long;
-    while Instant::now() < ends && said.errors.len() < ERRORS_MAX {
-        let (began, at) = (Instant::now(), said.connections);
-        let number = said.rounds.to_be_bytes();
+    while Instant::now() < ends && stats.errors.len() < ERRORS_MAX {
+        let (started, at) = (Instant::now(), stats.connections);
+        let number = stats.rounds.to_be_bytes();
         let mut answer = [0; 8];
-        let answered = TcpStream::connect_timeout(&to, ANSWER_LIMIT).and_then(|mut stream| {
-            stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        let answered = TcpStream::connect_timeout(&to, REPLY_TIMEOUT).and_then(|mut stream| {
+            stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
             stream.write_all(&number)?;
             stream.read_exact(&mut answer)
         });
-        note(&mut said, at, answered);
-        said.connections += 1;
-        said.rounds += 1;
-        said.longest_ms = said.longest_ms.max(u64::try_from(began.elapsed().as_millis())?);
-        std::thread::sleep(PAUSE);
+        record_error(&mut stats, at, answered);
+        stats.connections += 1;
+        stats.rounds += 1;
+        stats.longest_ms = stats.longest_ms.max(u64::try_from(started.elapsed().as_millis())?);
+        std::thread::sleep(ROUND_INTERVAL);
     }
-    Ok(said)
+    Ok(stats)
 }
 
-fn call_by_streams(to: SocketAddr, connections: usize, how_long: Duration) -> Result<Said> {
+fn run_persistent(to: SocketAddr, connections: usize, how_long: Duration) -> Result<EchoStats> {
     let open = |number| {
-        let stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)
+        let stream = TcpStream::connect_timeout(&to, REPLY_TIMEOUT)
             .with_context(|| format!("failed to open connection {number} to {to}"))?;
-        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.set_nodelay(true)?;
         anyhow::Ok(stream)
     };
     let mut streams = (0..connections).map(open).collect::<Result<Vec<_>>>()?;
     let peers = streams.iter().filter_map(|stream| stream.peer_addr().ok());
-    let mut said = Said { connections, peers: peers.collect(), ..Said::default() };
-    said.peers.sort();
-    said.peers.dedup();
+    let mut stats = EchoStats { connections, peers: peers.collect(), ..EchoStats::default() };
+    stats.peers.sort();
+    stats.peers.dedup();
     let ends = Instant::now() + how_long;
-    while Instant::now() < ends && said.errors.is_empty() {
-        let began = Instant::now();
-        let number = said.rounds.to_be_bytes();
+    while Instant::now() < ends && stats.errors.is_empty() {
+        let started = Instant::now();
+        let number = stats.rounds.to_be_bytes();
         for (at, stream) in streams.iter_mut().enumerate() {
-            note(&mut said, at, stream.write_all(&number));
+            record_error(&mut stats, at, stream.write_all(&number));
         }
         for (at, stream) in streams.iter_mut().enumerate() {
             let mut answer = [0; 8];
@@ -147,48 +150,48 @@ fn call_by_streams(to: SocketAddr, connections: usize, how_long: Duration) -> Re
                 true => Ok(()),
                 false => Err(ErrorKind::InvalidData.into()),
             });
-            note(&mut said, at, right);
+            record_error(&mut stats, at, right);
         }
-        said.rounds += 1;
-        said.longest_ms = said.longest_ms.max(u64::try_from(began.elapsed().as_millis())?);
-        std::thread::sleep(PAUSE);
+        stats.rounds += 1;
+        stats.longest_ms = stats.longest_ms.max(u64::try_from(started.elapsed().as_millis())?);
+        std::thread::sleep(ROUND_INTERVAL);
     }
-    Ok(said)
+    Ok(stats)
 }
 
-fn note(said: &mut Said, connection: usize, result: std::io::Result<()>) {
+fn record_error(stats: &mut EchoStats, connection: usize, result: std::io::Result<()>) {
     if let Err(error) = result
-        && said.errors.len() < ERRORS_MAX
+        && stats.errors.len() < ERRORS_MAX
     {
-        said.errors.push(format!("connection {connection}, round {}: {error}", said.rounds));
+        stats.errors.push(format!("connection {connection}, round {}: {error}", stats.rounds));
     }
 }
 
-fn call_by_datagrams(to: SocketAddr, how_long: Duration) -> Result<Said> {
+fn run_udp(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
-    socket.set_read_timeout(Some(DATAGRAM_LIMIT))?;
-    let mut said = Said { connections: 1, peers: vec![to], ..Said::default() };
+    socket.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
+    let mut stats = EchoStats { connections: 1, peers: vec![to], ..EchoStats::default() };
     let ends = Instant::now() + how_long;
     while Instant::now() < ends {
-        let began = Instant::now();
-        let number = said.rounds.to_be_bytes();
+        let started = Instant::now();
+        let number = stats.rounds.to_be_bytes();
         socket.send_to(&number, to)?;
         let mut answer = [0; 8];
         loop {
             match socket.recv_from(&mut answer) {
                 Ok((_, from)) if from != to => {
-                    said.errors.push(format!("received a reply from {from}, expected {to}"))
+                    stats.errors.push(format!("received a reply from {from}, expected {to}"))
                 }
                 Ok(_) if answer == number => break,
                 // A late reply to a datagram that was already counted as lost.
                 Ok(_) => continue,
-                Err(_) => said.lost += 1,
+                Err(_) => stats.lost += 1,
             }
             break;
         }
-        said.rounds += 1;
-        said.longest_ms = said.longest_ms.max(u64::try_from(began.elapsed().as_millis())?);
-        std::thread::sleep(PAUSE);
+        stats.rounds += 1;
+        stats.longest_ms = stats.longest_ms.max(u64::try_from(started.elapsed().as_millis())?);
+        std::thread::sleep(ROUND_INTERVAL);
     }
-    Ok(said)
+    Ok(stats)
 }

@@ -88,11 +88,11 @@ pub struct Migration {
     #[serde(default)]
     pub failure: String,
     /// The migration parameters.
-    pub terms: Terms,
+    pub params: MigrationParams,
     /// When the migration entered each phase.
     pub history: Vec<PhaseTime>,
     /// Step durations measured by source and target.
-    pub steps: Vec<Step>,
+    pub steps: Vec<MigrationStep>,
     /// Total bytes sent from source to target.
     pub bytes: u64,
     /// Memory size of the task's processes.
@@ -101,7 +101,7 @@ pub struct Migration {
     pub freeze_us: u64,
     /// The pre-copy rounds, which transferred memory while the task was running.
     #[serde(default)]
-    pub rounds: Vec<Round>,
+    pub rounds: Vec<PreCopyRound>,
     /// Bytes sent while the task was frozen.
     #[serde(default)]
     pub frozen_bytes: u64,
@@ -116,7 +116,7 @@ pub struct Migration {
 impl Migration {
     /// Returns whether the migration has completed or aborted.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         matches!(self.phase.as_str(), "cleaned" | "aborted")
     }
 }
@@ -152,15 +152,15 @@ pub struct Volume {
     /// Name of the volume's directory on its node.
     pub directory: String,
     /// The volume's replica, if it has one.
-    pub copy: Option<Copy>,
+    pub copy: Option<VolumeReplica>,
     /// The last complete replica, while a new one is being created.
     #[serde(rename = "retiredReplica")]
-    pub retired_replica: Option<Copy>,
+    pub retired_replica: Option<VolumeReplica>,
 }
 
 /// A replica of a volume on another node.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Copy {
+pub struct VolumeReplica {
     /// The node that stores the replica.
     pub node: String,
     /// The point in time that the replica's data reflects. `None` before the first replication.
@@ -178,7 +178,7 @@ pub struct CheckpointFile {
 
 /// The parameters of a migration.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Terms {
+pub struct MigrationParams {
     /// The dirty-page tracking mechanism: `writeProtect`, `softDirty` or `none`.
     pub engine: String,
 }
@@ -186,7 +186,7 @@ pub struct Terms {
 /// One pre-copy round.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Round {
+pub struct PreCopyRound {
     /// Bytes sent in this round.
     pub sent_bytes: u64,
     /// Bytes that the task had dirtied again by the end of the round.
@@ -206,7 +206,7 @@ pub struct PhaseTime {
 /// One measured step of a migration.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Step {
+pub struct MigrationStep {
     /// Where the step ran: `source` or `target`.
     pub side: String,
     /// The step's name, such as `dump` or `restore`.

@@ -4,29 +4,29 @@ use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 
 /// Minimum delay between polls. Slow probes get a longer delay, to leave CPU time for the system under test.
-const PAUSE: Duration = Duration::from_millis(25);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Polls until `probe` returns a value. An error from `probe` counts as "not yet".
 ///
 /// # Errors
 /// Times out after `limit`, with `what` and the last probe error in the message.
-pub fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let deadline = Instant::now() + limit;
+pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let why_not = match probe() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => String::from("condition not met"),
             Err(error) => format!("{error:#}"),
         };
         if Instant::now() >= deadline {
-            bail!("timed out after {} s waiting for {what}: {why_not}", limit.as_secs_f32());
+            bail!("timed out after {} s waiting for {what}: {why_not}", timeout.as_secs_f32());
         }
-        std::thread::sleep(PAUSE.max(began.elapsed() * 2));
+        std::thread::sleep(MIN_POLL_INTERVAL.max(started.elapsed() * 2));
     }
 }
 
 /// Polls until `check` succeeds. After `limit`, fails with the last error.
-pub fn settled(what: &str, limit: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    until(what, limit, || check().map(Some))
+pub fn until_ok(what: &str, timeout: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    until(what, timeout, || check().map(Some))
 }

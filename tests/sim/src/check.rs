@@ -1,21 +1,21 @@
 //! The cluster's invariants, checked after every simulated event.
 
-use crate::fabric::Start;
-use crate::kernel::{Container, PAGES, State as Run};
-use crate::node::{Node, Written, number_of};
+use crate::fabric::ContainerStart;
+use crate::kernel::{Container, ContainerState, PAGES};
+use crate::node::{Node, VolumeContents, number_of};
 use crate::replicas::{ReplicaCheck, lineage};
 use crate::scheduler::Scheduler;
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
-use dray_model::{Checkpoint, Desired, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId};
+use dray_model::{Checkpoint, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId};
 use scheduler_core::checkpoints::chain;
-use scheduler_core::plan::Config;
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::state::CHECKPOINT_COPIES;
-use scheduler_core::{Change, Level, State};
+use scheduler_core::{Change, ClusterVersion, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A safety or liveness invariant that a simulation run violated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum InvariantViolation {
     /// A read missed a write that had already been acknowledged.
     #[error("write {acknowledged} was acknowledged, but a later read returned {read}")]
     WriteLost {
@@ -26,19 +26,13 @@ pub enum Broken {
     },
     /// An operator error on the control plane stopped a container.
     #[error("an operator error on the control plane stopped {instance} on node-{node}")]
-    StoppedByAccident {
-        instance: InstanceId,
-        node: u64,
-    },
+    StoppedByOperatorError { instance: InstanceId, node: u64 },
     /// A task ran on more than one node at the same time.
     #[error("{task} is running on {} at the same time", .nodes.join(" and "))]
-    RunsTwice {
-        task: TaskId,
-        nodes: Vec<String>,
-    },
+    RunsTwice { task: TaskId, nodes: Vec<String> },
     /// A task resumed from an earlier state, losing work it had already done.
     #[error("{task} lost progress: it resumed at counter {count} on {node}, but had reached {seen}")]
-    WentBack {
+    ProgressLost {
         task: TaskId,
         node: String,
         /// The counter value at which the task resumed.
@@ -48,60 +42,38 @@ pub enum Broken {
     },
     /// Pages fetched during post-copy differ from what the task had written.
     #[error("{task} has corrupt memory on {node} after a post-copy fetch")]
-    WrongMemory {
-        task: TaskId,
-        node: String,
-    },
+    WrongMemory { task: TaskId, node: String },
     /// A migration was committed although the source still ran the task or the target lacked an exact copy.
     #[error("{migration} was committed, but {what}")]
-    CommittedBadly {
-        migration: MigrationId,
-        what: String,
-    },
+    InvalidCommit { migration: MigrationId, what: String },
     /// A migration was aborted, but the task is gone from the source node.
     #[error("{migration} was aborted, but the source node no longer has the task")]
-    AbortedBadly {
-        migration: MigrationId,
-    },
+    InvalidAbort { migration: MigrationId },
     /// A migrated task was restarted from scratch although neither it nor its node had failed.
     #[error("{instance} was migrated, then restarted from scratch")]
-    MovedAndRestarted {
-        instance: InstanceId,
-    },
+    RestartedAfterMigration { instance: InstanceId },
     /// The members of a migration group didn't freeze, commit or abort together.
     #[error("migration group {group} is not atomic: {what}")]
-    GroupTorn {
-        group: GroupId,
-        what: String,
-    },
+    GroupNotAtomic { group: GroupId, what: String },
     /// A node or a pair of nodes exceeded its limit of concurrent migrations.
     #[error("concurrency limit exceeded on {}: {moves} migrations in progress", .nodes.join(" and "))]
-    TooManyMoves {
+    TooManyMigrations {
         /// One node for the per-node limit, or two for the per-link limit.
         nodes: Vec<String>,
         moves: usize,
     },
     /// A task's CPU stayed throttled outside of a migration.
     #[error("{instance} is still CPU-throttled although it is not being migrated")]
-    SlowedDown {
-        instance: InstanceId,
-    },
+    LeftThrottled { instance: InstanceId },
     /// A task that a checkpoint suspended ran without being restored.
     #[error("{task} was suspended by a checkpoint, but is running on {node}")]
-    RunsSuspended {
-        task: TaskId,
-        node: String,
-    },
+    RunsSuspended { task: TaskId, node: String },
     /// A task that should have been restored from a checkpoint started from scratch.
     #[error("{instance} started from scratch instead of being restored from its checkpoint")]
-    BeganAnew {
-        instance: InstanceId,
-    },
+    RestoreSkipped { instance: InstanceId },
     /// A task that had finished permanently ran again. Not even node loss may cause that.
     #[error("{instance} was started although its task had already finished")]
-    DoneTwice {
-        instance: InstanceId,
-    },
+    DoneTwice { instance: InstanceId },
     /// The last copy of a file that a ready checkpoint needs was deleted.
     #[error("checkpoint {checkpoint} is ready, but no node has the file of {lost}")]
     CheckpointLost {
@@ -119,38 +91,28 @@ pub enum Broken {
     },
     /// A volume replication invariant was violated.
     #[error("volume replication invariant violated for {task}: {rule}")]
-    Replica {
-        task: TaskId,
-        rule: &'static str,
-    },
+    Replica { task: TaskId, rule: &'static str },
     /// Two schedulers applied the same Raft log entry with different results.
     #[error("schedulers diverged: log entry {index} produced different state changes")]
-    Diverged {
-        index: u64,
-    },
+    Diverged { index: u64 },
     /// A log entry changed a node's assignment without marking the node as affected.
     #[error("{what}")]
-    Overlooked {
+    MissedAssignmentUpdate {
         /// The node, and the assignment diff that it should have received.
         what: String,
     },
     /// A scheduler stopped with a fatal error.
     #[error("scheduler-{id} stopped with a fatal error: {why}")]
-    Stopped {
-        id: u64,
-        why: String,
-    },
+    SchedulerFailed { id: u64, why: String },
     /// The cluster didn't reach its desired state after all faults were healed.
     #[error("cluster did not converge: {what}")]
-    Restless {
-        what: String,
-    },
+    NotConverged { what: String },
 }
 
 /// Checks the invariants, and keeps the history and counters that the checks need.
 #[derive(Debug, Default)]
-pub struct Checker {
-    planning: Config,
+pub struct InvariantChecker {
+    planning: PlannerConfig,
     /// The latest counter value of each execution, by execution ID.
     seen: BTreeMap<u64, u64>,
     /// The changes that each log entry produced on the first scheduler to apply it.
@@ -159,12 +121,12 @@ pub struct Checker {
     compared: BTreeMap<u64, u64>,
     applied: u64,
     /// Migration phase changes since the last call to `take_entered`.
-    entered: Vec<Entered>,
-    migrations: BTreeMap<MigrationId, Known>,
+    entered: Vec<PhaseChange>,
+    migrations: BTreeMap<MigrationId, TrackedMigration>,
     /// Instances that arrived by a committed migration on a node that hasn't rebooted since.
-    moved: BTreeSet<InstanceId>,
+    migrated: BTreeSet<InstanceId>,
     /// The last observed contents of each volume, by lineage and creation time.
-    written: BTreeMap<(String, u64), Written>,
+    written: BTreeMap<(String, u64), VolumeContents>,
     /// Checker for the volume replication invariants.
     pub replicas: ReplicaCheck,
     /// The epoch in which each task finished, by task ID, creation time and revision.
@@ -189,7 +151,7 @@ pub struct Checker {
 
 /// A migration's transition to a new phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entered {
+pub struct PhaseChange {
     pub phase: MigrationPhase,
     pub source: NodeName,
     pub target: NodeName,
@@ -197,58 +159,63 @@ pub struct Entered {
 
 /// What the checker last observed of a migration.
 #[derive(Debug, Clone, Copy)]
-struct Known {
+struct TrackedMigration {
     phase: MigrationPhase,
     /// Boot counts of the source and target nodes when the migration started.
     boots: (u64, u64),
     /// Whether the source node had the task's container when the migration started.
-    had: bool,
+    source_had_task: bool,
 }
 
-impl Checker {
+impl InvariantChecker {
     /// Creates a checker that enforces the migration limits in `planning`.
-    pub fn new(planning: Config) -> Checker {
-        Checker { planning, ..Checker::default() }
+    pub fn new(planning: PlannerConfig) -> InvariantChecker {
+        InvariantChecker { planning, ..InvariantChecker::default() }
     }
 
     /// Advances all containers from `from_ms` to `to_ms`.
     ///
     /// # Errors
     /// Fails if a task runs on two nodes, loses progress, or has corrupt memory.
-    pub fn pass(&mut self, nodes: &mut BTreeMap<u64, Node>, from_ms: u64, to_ms: u64) -> Result<(), Broken> {
+    pub fn advance(
+        &mut self,
+        nodes: &mut BTreeMap<u64, Node>,
+        from_ms: u64,
+        to_ms: u64,
+    ) -> Result<(), InvariantViolation> {
         let mut ran: BTreeMap<TaskId, Vec<String>> = BTreeMap::new();
         for node in nodes.values_mut() {
             let (from_ms, to_ms) = (node.clock.local(from_ms), node.clock.local(to_ms));
             for (id, container) in &mut node.kernel.containers {
                 if std::mem::take(&mut container.fetched) {
-                    self.fetched += u64::from(container.state == Run::Running);
-                    remembers(id, container, node.id)?;
+                    self.fetched += u64::from(container.state == ContainerState::Running);
+                    check_memory(id, container, node.id)?;
                 }
-                let Some(count) = container.pass(from_ms, to_ms) else { continue };
+                let Some(count) = container.advance(from_ms, to_ms) else { continue };
                 ran.entry(id.task.clone()).or_default().push(format!("node-{}", node.id));
-                let seen = self.seen.insert(container.life, container.counter).unwrap_or(0);
+                let seen = self.seen.insert(container.execution_id, container.counter).unwrap_or(0);
                 if count < seen {
                     let (task, node) = (id.task.clone(), format!("node-{}", node.id));
-                    return Err(Broken::WentBack { task, node, count, seen });
+                    return Err(InvariantViolation::ProgressLost { task, node, count, seen });
                 }
             }
         }
         match ran.into_iter().find(|(_, nodes)| nodes.len() > 1) {
-            Some((task, nodes)) => Err(Broken::RunsTwice { task, nodes }),
+            Some((task, nodes)) => Err(InvariantViolation::RunsTwice { task, nodes }),
             None => Ok(()),
         }
     }
 
     /// Checks that the schedulers agree with each other, and that their newest state matches what is on the
     /// nodes.
-    pub fn decided(
+    pub fn check_state(
         &mut self,
         schedulers: &BTreeMap<u64, Scheduler>,
         nodes: &BTreeMap<u64, Node>,
         now_ms: u64,
-    ) -> Result<(), Broken> {
-        if let Some(instance) = nodes.values().find_map(Node::slowed_for_nothing) {
-            return Err(Broken::SlowedDown { instance: instance.clone() });
+    ) -> Result<(), InvariantViolation> {
+        if let Some(instance) = nodes.values().find_map(Node::needlessly_throttled) {
+            return Err(InvariantViolation::LeftThrottled { instance: instance.clone() });
         }
         for scheduler in schedulers.values() {
             self.compare(scheduler)?;
@@ -258,12 +225,12 @@ impl Checker {
         if newest.applied() > self.applied {
             self.applied = newest.applied();
             for migration in newest.migrations().values() {
-                self.follow(newest, migration, nodes)?;
+                self.track_migration(newest, migration, nodes)?;
             }
             self.nothing_is_done_twice(newest)?;
             self.replicas.check(newest, nodes)?;
-            groups_are_whole(newest)?;
-            nowhere_are_too_many_moves(newest, &self.planning)?;
+            groups_are_atomic(newest)?;
+            migration_limits_hold(newest, &self.planning)?;
             nothing_suspended_runs(newest, nodes, now_ms)?;
         }
         if newest.applied() == self.applied {
@@ -274,14 +241,14 @@ impl Checker {
     }
 
     /// Checks that a finished task never gets another instance of the same revision.
-    fn nothing_is_done_twice(&mut self, state: &State) -> Result<(), Broken> {
+    fn nothing_is_done_twice(&mut self, state: &State) -> Result<(), InvariantViolation> {
         for task in state.tasks().values() {
             let work = (task.id.clone(), task.created_ms, task.revision);
             if let Some(done) = self.done.get(&work)
                 && *done != task.epoch
                 && task.restore.is_none()
             {
-                return Err(Broken::DoneTwice {
+                return Err(InvariantViolation::DoneTwice {
                     instance: InstanceId { task: task.id.clone(), epoch: task.epoch },
                 });
             }
@@ -293,11 +260,19 @@ impl Checker {
     }
 
     /// Checks that each volume is on the node that the Raft log names, and has lost no writes.
-    fn every_volume_is_there(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+    fn every_volume_is_there(
+        &mut self,
+        state: &State,
+        nodes: &BTreeMap<u64, Node>,
+    ) -> Result<(), InvariantViolation> {
         for volume in state.volumes().records().values().filter(|volume| volume.used) {
             let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else { continue };
             let lost = |what: String| {
-                Err(Broken::VolumeLost { volume: volume.id.clone(), node: volume.node.clone(), what })
+                Err(InvariantViolation::VolumeLost {
+                    volume: volume.id.clone(),
+                    node: volume.node.clone(),
+                    what,
+                })
             };
             let Some(written) = node.volumes.get(&volume.dir) else {
                 return lost("does not have it".into());
@@ -312,28 +287,28 @@ impl Checker {
     }
 
     /// Drains the migration phase changes recorded since the last call.
-    pub fn take_entered(&mut self) -> Vec<Entered> {
+    pub fn take_entered(&mut self) -> Vec<PhaseChange> {
         std::mem::take(&mut self.entered)
     }
 
-    fn compare(&mut self, scheduler: &Scheduler) -> Result<(), Broken> {
+    fn compare(&mut self, scheduler: &Scheduler) -> Result<(), InvariantViolation> {
         let compared = self.compared.entry(scheduler.id).or_default();
         for (index, changes) in scheduler.history.range(*compared + 1..) {
             let first = self.history.entry(*index).or_insert_with(|| changes.clone());
             if first != changes {
-                return Err(Broken::Diverged { index: *index });
+                return Err(InvariantViolation::Diverged { index: *index });
             }
             *compared = *index;
         }
         Ok(())
     }
 
-    fn follow(
+    fn track_migration(
         &mut self,
         state: &State,
         migration: &Migration,
         nodes: &BTreeMap<u64, Node>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let side = |name| number_of(name).and_then(|id| nodes.get(&id));
         let (Some(source), Some(target)) = (side(&migration.source), side(&migration.target)) else {
             return Ok(());
@@ -342,12 +317,17 @@ impl Checker {
         let at_source = source.kernel.containers.get(&instance(migration.epoch));
         let at_target = target.kernel.containers.get(&instance(migration.epoch.next()));
         let boots = (source.boot, target.boot);
-        let begun = Known { phase: MigrationPhase::Requested, boots, had: at_source.is_some() };
+        let begun = TrackedMigration {
+            phase: MigrationPhase::Requested,
+            boots,
+            source_had_task: at_source.is_some(),
+        };
         let known = self.migrations.get(&migration.id).copied().unwrap_or(begun);
-        let news = self.migrations.insert(migration.id, Known { phase: migration.phase, ..known });
-        if news.is_none_or(|before| before.phase != migration.phase) {
+        let previous =
+            self.migrations.insert(migration.id, TrackedMigration { phase: migration.phase, ..known });
+        if previous.is_none_or(|before| before.phase != migration.phase) {
             let (source, target) = (migration.source.clone(), migration.target.clone());
-            self.entered.push(Entered { phase: migration.phase, source, target });
+            self.entered.push(PhaseChange { phase: migration.phase, source, target });
         }
         if known.phase >= MigrationPhase::Committed {
             return Ok(());
@@ -367,14 +347,16 @@ impl Checker {
                 self.count(migration);
                 if boots.1 == known.boots.1 {
                     check_commit(migration, at_source, at_target)?;
-                    self.moved.insert(instance(migration.epoch.next()));
+                    self.migrated.insert(instance(migration.epoch.next()));
                 }
             }
             MigrationPhase::Aborted => {
                 self.aborted += 1;
-                let expected = known.had && boots.0 == known.boots.0 && stays(state, migration);
+                let expected = known.source_had_task
+                    && boots.0 == known.boots.0
+                    && source_still_owns_task(state, migration);
                 if expected && at_source.is_none() {
-                    return Err(Broken::AbortedBadly { migration: migration.id });
+                    return Err(InvariantViolation::InvalidAbort { migration: migration.id });
                 }
             }
         }
@@ -396,37 +378,41 @@ impl Checker {
     /// # Errors
     /// Fails if the task had already finished, or started from scratch when it should have kept its migrated
     /// or checkpointed state.
-    pub fn started(&mut self, start: &Start, schedulers: &BTreeMap<u64, Scheduler>) -> Result<(), Broken> {
+    pub fn check_start(
+        &mut self,
+        start: &ContainerStart,
+        schedulers: &BTreeMap<u64, Scheduler>,
+    ) -> Result<(), InvariantViolation> {
         let instance = || start.instance.clone();
-        let moved = self.moved.remove(&start.instance);
+        let moved = self.migrated.remove(&start.instance);
         let newest = schedulers.values().filter_map(Scheduler::state).max_by_key(|state| state.applied());
         let task = newest.and_then(|state| state.task(&start.instance.task));
         let is_of_task = |task: &&Task| task.epoch == start.instance.epoch;
-        if task.filter(is_of_task).is_some_and(|task| newest.is_some_and(|state| state.has_ended(task))) {
-            return Err(Broken::DoneTwice { instance: instance() });
+        if task.filter(is_of_task).is_some_and(|task| newest.is_some_and(|state| state.has_exited(task))) {
+            return Err(InvariantViolation::DoneTwice { instance: instance() });
         }
         self.restored += u64::from(start.restored);
-        if start.restored || start.fell {
+        if start.restored || start.had_exited {
             return Ok(());
         }
         if moved {
-            return Err(Broken::MovedAndRestarted { instance: instance() });
+            return Err(InvariantViolation::RestartedAfterMigration { instance: instance() });
         }
         if task.is_some_and(|task| task.epoch == start.instance.epoch && task.restore.is_some()) {
-            return Err(Broken::BeganAnew { instance: instance() });
+            return Err(InvariantViolation::RestoreSkipped { instance: instance() });
         }
         Ok(())
     }
 }
 
 /// Checks that the pages fetched during post-copy match what the task had written.
-fn remembers(id: &InstanceId, container: &Container, node: u64) -> Result<(), Broken> {
-    let wrong = || Broken::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
-    if container.remembers() { Ok(()) } else { Err(wrong()) }
+fn check_memory(id: &InstanceId, container: &Container, node: u64) -> Result<(), InvariantViolation> {
+    let wrong = || InvariantViolation::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
+    if container.memory_is_intact() { Ok(()) } else { Err(wrong()) }
 }
 
 /// Checks that the members of each migration group are all undecided, all committed or all aborted.
-fn groups_are_whole(state: &State) -> Result<(), Broken> {
+fn groups_are_atomic(state: &State) -> Result<(), InvariantViolation> {
     let mut fates: BTreeMap<GroupId, BTreeSet<(bool, bool)>> = BTreeMap::new();
     for migration in state.migrations().values() {
         if let Some(group) = migration.group {
@@ -435,23 +421,27 @@ fn groups_are_whole(state: &State) -> Result<(), Broken> {
         }
     }
     match fates.into_iter().find(|(_, fates)| fates.len() > 1) {
-        Some((group, _)) => Err(Broken::GroupTorn { group, what: "its migrations have different outcomes".into() }),
+        Some((group, _)) => Err(InvariantViolation::GroupNotAtomic {
+            group,
+            what: "its migrations have different outcomes".into(),
+        }),
         None => Ok(()),
     }
 }
 
 /// Whether a migration's target node was lost after the commit. Other migrations may have taken its
 /// concurrency slot since.
-fn has_rested(state: &State, migration: &Migration) -> bool {
+fn target_lost_after_commit(state: &State, migration: &Migration) -> bool {
     let committed = migration.history.iter().find(|time| time.phase == MigrationPhase::Committed);
     let target = state.node(&migration.target);
     committed.is_some_and(|committed| target.is_none_or(|target| target.since_ms > committed.at_ms))
 }
 
 /// Checks the limits on concurrent migrations per node and per pair of nodes.
-fn nowhere_are_too_many_moves(state: &State, planning: &Config) -> Result<(), Broken> {
+fn migration_limits_hold(state: &State, planning: &PlannerConfig) -> Result<(), InvariantViolation> {
     let mut moves: BTreeMap<BTreeSet<&NodeName>, BTreeSet<String>> = BTreeMap::new();
-    for m in state.migrations().values().filter(|m| m.is_under_way() && !has_rested(state, m)) {
+    for m in state.migrations().values().filter(|m| m.is_in_progress() && !target_lost_after_commit(state, m))
+    {
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         let sites = [vec![&m.source], vec![&m.target], vec![&m.source, &m.target]];
         for site in sites {
@@ -459,64 +449,74 @@ fn nowhere_are_too_many_moves(state: &State, planning: &Config) -> Result<(), Br
         }
     }
     let most = |site: &BTreeSet<&NodeName>| match site.len() {
-        1 => planning.moves_per_node,
-        _ => planning.moves_per_link.unwrap_or(u32::MAX),
+        1 => planning.migrations_per_node,
+        _ => planning.migrations_per_link.unwrap_or(u32::MAX),
     };
     match moves.into_iter().find(|(site, moves)| moves.len() > most(site) as usize) {
         Some((site, moves)) => {
             let nodes = site.into_iter().map(ToString::to_string).collect();
-            Err(Broken::TooManyMoves { nodes, moves: moves.len() })
+            Err(InvariantViolation::TooManyMigrations { nodes, moves: moves.len() })
         }
         None => Ok(()),
     }
 }
 
 /// Checks that no task suspended by a checkpoint is running on any node.
-fn nothing_suspended_runs(state: &State, nodes: &BTreeMap<u64, Node>, now_ms: u64) -> Result<(), Broken> {
+fn nothing_suspended_runs(
+    state: &State,
+    nodes: &BTreeMap<u64, Node>,
+    now_ms: u64,
+) -> Result<(), InvariantViolation> {
     for task in state.tasks().values().filter(|task| task.suspended.is_some()) {
         let runs = |node: &&Node| {
             let mut here = node.kernel.containers.iter().filter(|(id, _)| id.task == task.id);
             here.any(|(_, container)| container.runs(node.clock.local(now_ms)))
         };
         if let Some(node) = nodes.values().find(runs) {
-            return Err(Broken::RunsSuspended { task: task.id.clone(), node: format!("node-{}", node.id) });
+            return Err(InvariantViolation::RunsSuspended {
+                task: task.id.clone(),
+                node: format!("node-{}", node.id),
+            });
         }
     }
     Ok(())
 }
 
 /// Checks that the file of each ready checkpoint, and of each of its bases, exists on some node.
-fn every_checkpoint_is_somewhere(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+fn every_checkpoint_is_somewhere(
+    state: &State,
+    nodes: &BTreeMap<u64, Node>,
+) -> Result<(), InvariantViolation> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready() && !c.deleted) {
         let is_lost = |one: &&Checkpoint| {
             let digest = one.file.as_ref().map(|file| &file.digest);
-            let has = |node: &Node| node.kept.get(&one.name).map(|saved| &saved.digest) == digest;
+            let has = |node: &Node| node.checkpoint_files.get(&one.name).map(|saved| &saved.digest) == digest;
             !nodes.values().any(has)
         };
         if let Some(lost) = chain(state, checkpoint).find(is_lost) {
             let (checkpoint, lost) = (checkpoint.name.clone(), lost.name.clone());
-            return Err(Broken::CheckpointLost { checkpoint, lost });
+            return Err(InvariantViolation::CheckpointLost { checkpoint, lost });
         }
     }
     Ok(())
 }
 
 /// Checks that a member of a migration group is frozen only after all members have converged or been forced.
-fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
     let containers = nodes.values().flat_map(|node| node.kernel.containers.values());
-    for migration in containers.filter(|c| c.state == Run::Frozen).filter_map(|c| c.frozen_for) {
+    for migration in containers.filter(|c| c.state == ContainerState::Frozen).filter_map(|c| c.frozen_for) {
         let Some(group) = state.migration(migration).and_then(|m| m.group) else { continue };
         let waits = |m: &&Migration| m.phase < MigrationPhase::Converged && !m.forced;
         if let Some(other) = state.group(group).find(waits) {
             let what = format!("{migration} is frozen, but {} is {:?}", other.id, other.phase);
-            return Err(Broken::GroupTorn { group, what });
+            return Err(InvariantViolation::GroupNotAtomic { group, what });
         }
     }
     Ok(())
 }
 
 /// Whether the source node of an aborted migration still has the right to run the task.
-fn stays(state: &State, migration: &Migration) -> bool {
+fn source_still_owns_task(state: &State, migration: &Migration) -> bool {
     state.task(&migration.task).is_some_and(|task| {
         task.node.as_ref() == Some(&migration.source)
             && task.epoch == migration.epoch
@@ -529,14 +529,14 @@ fn check_commit(
     migration: &Migration,
     at_source: Option<&Container>,
     at_target: Option<&Container>,
-) -> Result<(), Broken> {
-    let bad = |what: &str| Broken::CommittedBadly { migration: migration.id, what: what.into() };
+) -> Result<(), InvariantViolation> {
+    let bad = |what: &str| InvariantViolation::InvalidCommit { migration: migration.id, what: what.into() };
     let target = at_target.ok_or_else(|| bad("the target node does not have the task"))?;
     if let Some(source) = at_source {
-        if source.state == Run::Running {
+        if source.state == ContainerState::Running {
             return Err(bad("the task is still running on the source node"));
         }
-        if (source.life, source.counter) != (target.life, target.counter) {
+        if (source.execution_id, source.counter) != (target.execution_id, target.counter) {
             return Err(bad("the task's state differs between source and target"));
         }
         let differs = |page: &usize| !target.lacks(*page) && source.memory[*page] != target.memory[*page];
@@ -548,7 +548,7 @@ fn check_commit(
 }
 
 /// Returns why the cluster hasn't converged to its desired state, or `None` if it has.
-pub fn restless(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+pub fn unconverged(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let states: Vec<&State> = schedulers.values().filter_map(Scheduler::state).collect();
     let [first, ..] = states.as_slice() else { return Some("no scheduler is running".into()) };
     if states.len() < 3 || states.iter().any(|state| state.applied() != first.applied()) {
@@ -557,12 +557,14 @@ pub fn restless(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Nod
     if states.iter().any(|state| state != first) {
         return Some("the schedulers' states differ".into());
     }
-    restless_state(first).or_else(|| restless_nodes(first, nodes)).or_else(|| restless_files(first, nodes))
+    unconverged_state(first)
+        .or_else(|| unconverged_nodes(first, nodes))
+        .or_else(|| unconverged_files(first, nodes))
 }
 
-fn restless_state(state: &State) -> Option<String> {
-    if state.level() < Level::TEST_NEXT {
-        return Some(format!("the cluster version is still {}", state.level()));
+fn unconverged_state(state: &State) -> Option<String> {
+    if state.cluster_version() < ClusterVersion::TEST_NEXT {
+        return Some(format!("the cluster version is still {}", state.cluster_version()));
     }
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);
     let open = state.migrations().values().find(|m| !m.phase.is_final());
@@ -579,28 +581,35 @@ fn restless_state(state: &State) -> Option<String> {
         .or_else(|| open.map(|m| format!("{} is {:?}", m.id, m.phase)))
         .or_else(|| short.map(|w| format!("{} has too few or too many tasks", w.name)))
         .or_else(|| idle.map(|task| format!("{} is {:?}", task.id, task.observed.phase)))
-        .or_else(|| updated.map(|w| format!("{} has not finished rolling out revision {}: {:?}", w.name, w.revision, w.rollout)))
+        .or_else(|| {
+            updated.map(|w| {
+                format!("{} has not finished rolling out revision {}: {:?}", w.name, w.revision, w.rollout)
+            })
+        })
 }
 
 /// Returns a problem unless each checkpoint file is on two nodes, the schedulers know its holders, and no
 /// orphaned files remain.
-fn restless_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+fn unconverged_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready()) {
-        let has = |node: &&Node| node.kept.contains_key(&checkpoint.name);
+        let has = |node: &&Node| node.checkpoint_files.contains_key(&checkpoint.name);
         let holders: BTreeSet<NodeName> = nodes.values().filter(has).map(Node::name).collect();
         if holders != checkpoint.holders || holders.len() < nodes.len().min(CHECKPOINT_COPIES) {
-            return Some(format!("checkpoint {} is on {holders:?}, but the log records {:?}", checkpoint.name, checkpoint.holders));
+            return Some(format!(
+                "checkpoint {} is on {holders:?}, but the log records {:?}",
+                checkpoint.name, checkpoint.holders
+            ));
         }
     }
     let unknown = |name: &&CheckpointName| state.checkpoint(name).is_none();
-    let mut kept = nodes.values().flat_map(|node| node.kept.keys());
+    let mut kept = nodes.values().flat_map(|node| node.checkpoint_files.keys());
     kept.find(unknown).map(|name| format!("orphaned file of checkpoint {name} was not removed"))
 }
 
 /// Returns a problem unless every task runs unthrottled on its assigned node and no other containers exist.
-fn restless_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let mut wanted = BTreeSet::new();
-    for task in state.tasks().values().filter(|task| task.desired == Desired::Run) {
+    for task in state.tasks().values().filter(|task| task.desired == DesiredState::ContainerState) {
         let node = task.node.as_ref().and_then(number_of)?;
         wanted.insert((node, InstanceId { task: task.id.clone(), epoch: task.epoch }));
     }
@@ -613,7 +622,7 @@ fn restless_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> 
     if let Some((id, _)) = slow.into_iter().find(|(_, container)| container.quota_permille < 1000) {
         return Some(format!("{id} is still CPU-throttled"));
     }
-    let running = there.iter().filter(|(_, _, run)| *run == Run::Running);
+    let running = there.iter().filter(|(_, _, run)| *run == ContainerState::Running);
     let running: BTreeSet<_> = running.map(|(node, id, _)| (*node, id.clone())).collect();
     if let Some((node, id)) = wanted.difference(&running).next() {
         return Some(format!("{id} is not running on node-{node}"));

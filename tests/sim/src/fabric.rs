@@ -4,13 +4,13 @@
 //! stream: messages arrive in order until the first loss. After that, nothing more arrives in that direction,
 //! and neither end is notified.
 
-use crate::accidents::AccidentCounts;
-use crate::dice::Dice;
+use crate::failpoints::FaultInjector;
 use crate::faults::Fault;
-use crate::node::{self, FromNode, Peer};
-use crate::points::Traps;
+use crate::node::{self, FromNode, PeerMessage};
+use crate::operator_errors::SafeguardCounts;
+use crate::rng::SimRng;
 use crate::scheduler::{self, ToNode};
-use crate::user::{Answer, Request};
+use crate::user::{UserRequest, UserResponse};
 use dray_model::ids::InstanceId;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -36,21 +36,17 @@ impl fmt::Display for Host {
 
 /// An event in the simulation's queue.
 #[derive(Debug, Clone)]
-pub enum Event {
+pub enum SimEvent {
     /// Delivery of a packet to its destination host.
-    Arrives {
-        from: Host,
-        to: Host,
-        packet: Packet,
-    },
+    Arrives { from: Host, to: Host, packet: Packet },
     /// A scheduler's timer fires: scheduler ID, process incarnation and timer.
-    Scheduler(u64, u64, scheduler::Timer),
+    Scheduler(u64, u64, scheduler::SchedulerTimer),
     /// A node's timer fires: node ID, agent incarnation and timer.
-    Node(u64, u64, node::Timer),
+    Node(u64, u64, node::NodeTimer),
     /// The simulated user takes its next action.
     User,
     /// The next random fault is injected or healed.
-    Storm,
+    RandomFault,
     /// A specific, previously scheduled fault is injected or healed.
     Fault(Fault),
 }
@@ -65,20 +61,20 @@ pub enum Packet {
     /// A message from a scheduler to an agent, with its session ID.
     Down(u64, Box<ToNode>),
     /// A message between two agents.
-    Peer(Box<Peer>),
+    Peer(Box<PeerMessage>),
     /// An API request from the user to a scheduler.
-    Request(Box<Request>),
+    Request(Box<UserRequest>),
     /// A scheduler's response to the user.
-    Answer(Answer),
+    Response(UserResponse),
 }
 
 /// Network and disk fault rates. Probabilities are in permille.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Weather {
+pub struct FaultRates {
     /// Probability that a datagram is lost.
     pub loss: u64,
     /// Probability that a datagram is delivered twice.
-    pub doubled: u64,
+    pub duplication: u64,
     /// Probability, per message, that a session stream breaks.
     pub breaks: u64,
     /// Probability that a scheduler's disk write is slow.
@@ -91,7 +87,7 @@ pub struct Weather {
 struct Entry {
     at_ms: u64,
     order: u64,
-    event: Event,
+    event: SimEvent,
 }
 
 impl PartialEq for Entry {
@@ -113,10 +109,10 @@ impl Ord for Entry {
 
 /// A record of a container start, from scratch or from a checkpoint.
 #[derive(Debug, Clone)]
-pub struct Start {
+pub struct ContainerStart {
     pub instance: InstanceId,
     /// Whether the instance had previously exited on its own or gone down with its node.
-    pub fell: bool,
+    pub had_exited: bool,
     /// Whether the container was restored from a checkpoint.
     pub restored: bool,
 }
@@ -136,21 +132,21 @@ pub struct Fabric {
     pub now_ms: u64,
     /// Offset of the nodes' wall clocks from `now_ms`. They follow the leader's clock, as if by NTP.
     pub wall_ahead_ms: u64,
-    pub dice: Dice,
+    pub rng: SimRng,
     /// Current network and disk fault rates.
-    pub weather: Weather,
+    pub fault_rates: FaultRates,
     /// Faults armed at the agents' failpoints.
-    pub traps: Traps,
+    pub injector: FaultInjector,
     /// Number of freezes that hit a transient blocker and had to be undone.
     pub refrozen: u64,
     /// How often operator errors triggered each safeguard.
-    pub accidents: AccidentCounts,
+    pub safeguards: SafeguardCounts,
     queue: BinaryHeap<Reverse<Entry>>,
     order: u64,
     /// Partitioned links, as directed (from, to) pairs.
     cut: BTreeSet<(Host, Host)>,
     streams: BTreeMap<(u64, bool), Stream>,
-    starts: Vec<Start>,
+    starts: Vec<ContainerStart>,
     trace: Option<Vec<String>>,
 }
 
@@ -160,11 +156,11 @@ impl Fabric {
         Fabric {
             now_ms: 0,
             wall_ahead_ms: 0,
-            dice: Dice::new(seed),
-            weather: Weather::default(),
-            traps: Traps::default(),
+            rng: SimRng::new(seed),
+            fault_rates: FaultRates::default(),
+            injector: FaultInjector::default(),
             refrozen: 0,
-            accidents: AccidentCounts::default(),
+            safeguards: SafeguardCounts::default(),
             queue: BinaryHeap::new(),
             order: 0,
             cut: BTreeSet::new(),
@@ -175,14 +171,14 @@ impl Fabric {
     }
 
     /// Pops the next event and advances virtual time to it.
-    pub fn advance(&mut self) -> Option<Event> {
+    pub fn advance(&mut self) -> Option<SimEvent> {
         let Reverse(entry) = self.queue.pop()?;
         self.now_ms = entry.at_ms;
         Some(entry.event)
     }
 
     /// Schedules `event` to occur `ms` milliseconds from now.
-    pub fn after(&mut self, ms: u64, event: Event) {
+    pub fn after(&mut self, ms: u64, event: SimEvent) {
         self.order += 1;
         self.queue.push(Reverse(Entry { at_ms: self.now_ms + ms, order: self.order, event }));
     }
@@ -197,7 +193,7 @@ impl Fabric {
     }
 
     /// Heals all network partitions.
-    pub fn mend(&mut self) {
+    pub fn heal(&mut self) {
         self.cut.clear();
     }
 
@@ -208,18 +204,18 @@ impl Fabric {
 
     /// Sends a datagram. Returns whether at least one copy is in flight.
     pub fn send(&mut self, from: Host, to: Host, packet: Packet) -> bool {
-        self.send_much(0, from, to, packet)
+        self.send_bulk(0, from, to, packet)
     }
 
     /// Sends a datagram, adding the time that the link needs to transmit `bytes`. Returns whether at least
     /// one copy is in flight.
-    pub fn send_much(&mut self, bytes: u64, from: Host, to: Host, packet: Packet) -> bool {
-        let takes_ms = (bytes >> 20) * self.weather.mib_us / 1000;
+    pub fn send_bulk(&mut self, bytes: u64, from: Host, to: Host, packet: Packet) -> bool {
+        let takes_ms = (bytes >> 20) * self.fault_rates.mib_us / 1000;
         let mut sent = false;
-        for _ in 0..=u64::from(self.dice.chance(self.weather.doubled)) {
-            if self.reaches(from, to) && !self.dice.chance(self.weather.loss) {
-                let delay = self.dice.delay(1..6, 6..400);
-                self.after(takes_ms + delay, Event::Arrives { from, to, packet: packet.clone() });
+        for _ in 0..=u64::from(self.rng.chance(self.fault_rates.duplication)) {
+            if self.reaches(from, to) && !self.rng.chance(self.fault_rates.loss) {
+                let delay = self.rng.delay(1..6, 6..400);
+                self.after(takes_ms + delay, SimEvent::Arrives { from, to, packet: packet.clone() });
                 sent = true;
             }
         }
@@ -229,14 +225,14 @@ impl Fabric {
     /// Sends a message on a session's ordered stream. A loss breaks that direction of the stream permanently.
     pub fn stream(&mut self, session: u64, from: Host, to: Host, packet: Packet) {
         let (now_ms, reaches) = (self.now_ms, self.reaches(from, to));
-        let breaks = !reaches || self.dice.chance(self.weather.breaks);
-        let delay = self.dice.delay(1..6, 6..400);
+        let breaks = !reaches || self.rng.chance(self.fault_rates.breaks);
+        let delay = self.rng.delay(1..6, 6..400);
         let stream = self.streams.entry((session, upward(&packet))).or_default();
         stream.broken |= breaks;
         if !stream.broken {
             stream.last_ms = stream.last_ms.max(now_ms + delay);
             let wait = stream.last_ms - now_ms;
-            self.after(wait, Event::Arrives { from, to, packet });
+            self.after(wait, SimEvent::Arrives { from, to, packet });
         }
     }
 
@@ -250,12 +246,12 @@ impl Fabric {
     }
 
     /// Records a container start for the invariant checker.
-    pub fn started(&mut self, start: Start) {
+    pub fn started(&mut self, start: ContainerStart) {
         self.starts.push(start);
     }
 
     /// Drains the container starts recorded since the last call.
-    pub fn take_starts(&mut self) -> Vec<Start> {
+    pub fn take_starts(&mut self) -> Vec<ContainerStart> {
         std::mem::take(&mut self.starts)
     }
 

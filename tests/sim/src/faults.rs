@@ -1,11 +1,11 @@
 //! Fault injection: what fails, and when. Each run first draws a fault profile, from mild to severe. Some
 //! runs also play a scripted scenario: a sequence of faults that random injection would rarely produce.
 
-use crate::check::Entered;
-use crate::dice::Dice;
-use crate::fabric::{Event, Fabric, Host, Weather};
+use crate::check::PhaseChange;
+use crate::fabric::{Fabric, FaultRates, Host, SimEvent};
+use crate::failpoints::{FaultAction, FiredInjection};
 use crate::node::{name, number_of};
-use crate::points::{Sprung, Strike};
+use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
 use crate::world::World;
 use dray_model::MigrationPhase;
@@ -13,32 +13,32 @@ use scheduler_core::Replica;
 
 /// How often, and which, faults occur in one simulation run.
 #[derive(Debug, Clone, Copy)]
-pub struct Climate {
+pub struct FaultProfile {
     /// Minimum and maximum time between two random faults.
     pause_ms: (u64, u64),
     /// Network and disk fault rates.
-    pub weather: Weather,
+    pub fault_rates: FaultRates,
     /// Whether faults include rebooting and powering off nodes.
-    boots: bool,
+    reboots: bool,
 }
 
-impl Climate {
+impl FaultProfile {
     /// Draws a random profile. With failpoint injections armed, other faults are rarer, so that migrations
     /// get far enough to hit the failpoints.
-    pub fn draw(dice: &mut Dice, traps: bool) -> Climate {
-        let longest = dice.range(1_000..12_000);
-        let rough = dice.chance(500);
-        Climate {
-            pause_ms: if traps { (3_000, 4_000 + longest) } else { (300, longest) },
-            weather: Weather {
-                loss: if rough { dice.range(0..80) } else { 0 },
-                doubled: dice.range(0..60),
-                breaks: dice.range(0..10),
-                slow_writes: if rough { 20 } else { dice.range(0..400) },
+    pub fn draw(rng: &mut SimRng, has_injections: bool) -> FaultProfile {
+        let longest = rng.range(1_000..12_000);
+        let rough = rng.chance(500);
+        FaultProfile {
+            pause_ms: if has_injections { (3_000, 4_000 + longest) } else { (300, longest) },
+            fault_rates: FaultRates {
+                loss: if rough { rng.range(0..80) } else { 0 },
+                duplication: rng.range(0..60),
+                breaks: rng.range(0..10),
+                slow_writes: if rough { 20 } else { rng.range(0..400) },
                 // Unlimited, 2 GB/s, 1 Gbit/s and 0.5 Gbit/s.
-                mib_us: dice.pick(&[0, 500, 8_000, 16_000]).unwrap_or(0),
+                mib_us: rng.pick(&[0, 500, 8_000, 16_000]).unwrap_or(0),
             },
-            boots: dice.chance(600),
+            reboots: rng.chance(600),
         }
     }
 }
@@ -47,7 +47,7 @@ impl Climate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// Heals all network partitions.
-    Mend,
+    Heal,
     /// Partitions a host from all others.
     Isolate(Host),
     /// Partitions a host from a random subset of the others.
@@ -55,7 +55,7 @@ pub enum Fault {
     /// Drops all packets from the first host to the second.
     CutOneWay(Host, Host),
     /// Heals the link between two nodes.
-    MendLink(u64, u64),
+    HealLink(u64, u64),
     /// Partitions a scheduler from the other schedulers. Nodes can still reach it.
     SplitScheduler(u64),
     /// Partitions this many nodes from all schedulers. The nodes can still reach each other.
@@ -74,25 +74,25 @@ pub enum Fault {
     /// Kills a node's agent process.
     KillAgent(u64),
     /// Fills a node's disk, so that its assignment can't be persisted for the given milliseconds.
-    FillUp(u64, u64),
+    FillDisk(u64, u64),
     /// Reboots a node.
     Reboot(u64),
     /// Powers off a node, which the user then deletes.
-    SwitchOff(u64),
+    PowerOff(u64),
     /// Makes a random container on the node exit.
-    Fall(u64),
+    ExitContainer(u64),
 }
 
 /// A fault that is injected when a migration enters a given phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ambush {
+pub struct PhaseFault {
     phase: MigrationPhase,
-    victim: Victim,
+    component: FaultComponent,
 }
 
-/// The component that an [`Ambush`] makes fail.
+/// The component that an [`PhaseFault`] makes fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Victim {
+enum FaultComponent {
     SourceAgent,
     TargetAgent,
     SourceMachine,
@@ -102,9 +102,9 @@ enum Victim {
     Leader,
 }
 
-impl Ambush {
+impl PhaseFault {
     /// Draws a random migration phase and a component to fail in it.
-    pub fn draw(dice: &mut Dice) -> Option<Ambush> {
+    pub fn draw(rng: &mut SimRng) -> Option<PhaseFault> {
         use MigrationPhase::{
             Aborted, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved, Restored,
             Resumed,
@@ -113,124 +113,126 @@ impl Ambush {
             Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled,
             Aborted,
         ];
-        use Victim::{Container, Leader, Link, SourceAgent, SourceMachine, TargetAgent, TargetMachine};
-        let victims =
+        use FaultComponent::{
+            Container, Leader, Link, SourceAgent, SourceMachine, TargetAgent, TargetMachine,
+        };
+        let components =
             [SourceAgent, TargetAgent, SourceMachine, TargetMachine, Container, Link, Leader, Leader];
-        Some(Ambush { phase: dice.pick(&phases)?, victim: dice.pick(&victims)? })
+        Some(PhaseFault { phase: rng.pick(&phases)?, component: rng.pick(&components)? })
     }
 
     /// Returns the fault to inject if a migration has just entered the awaited phase.
-    fn strikes(self, entered: &Entered, leader: Option<u64>) -> Option<Fault> {
+    fn fault_for(self, entered: &PhaseChange, leader: Option<u64>) -> Option<Fault> {
         let (source, target) = (number_of(&entered.source)?, number_of(&entered.target)?);
         if entered.phase != self.phase {
             return None;
         }
-        Some(match self.victim {
-            Victim::SourceAgent => Fault::KillAgent(source),
-            Victim::TargetAgent => Fault::KillAgent(target),
-            Victim::SourceMachine => Fault::Reboot(source),
-            Victim::TargetMachine => Fault::Reboot(target),
-            Victim::Container => Fault::Fall(source),
-            Victim::Link => Fault::CutOneWay(Host::Node(source), Host::Node(target)),
-            Victim::Leader => Fault::KillScheduler(leader?),
+        Some(match self.component {
+            FaultComponent::SourceAgent => Fault::KillAgent(source),
+            FaultComponent::TargetAgent => Fault::KillAgent(target),
+            FaultComponent::SourceMachine => Fault::Reboot(source),
+            FaultComponent::TargetMachine => Fault::Reboot(target),
+            FaultComponent::Container => Fault::ExitContainer(source),
+            FaultComponent::Link => Fault::CutOneWay(Host::Node(source), Host::Node(target)),
+            FaultComponent::Leader => Fault::KillScheduler(leader?),
         })
     }
 }
 
 /// Schedules the faults that were waiting for the given migration phase changes.
-pub fn ambush(world: &mut World, entered: &[Entered]) {
+pub fn trigger_phase_faults(world: &mut World, entered: &[PhaseChange]) {
     let leader = leader(world);
     let mut faults = Vec::new();
-    world.ambushes.retain(|ambush| {
-        let fault = entered.iter().find_map(|entered| ambush.strikes(entered, leader));
+    world.phase_faults.retain(|ambush| {
+        let fault = entered.iter().find_map(|entered| ambush.fault_for(entered, leader));
         faults.extend(fault);
         fault.is_none()
     });
     // Delay the fault slightly, so that the new phase's work has started.
     for fault in faults {
-        let wait_ms = world.fabric.dice.range(0..60);
-        world.fabric.after(wait_ms, Event::Fault(fault));
+        let wait_ms = world.fabric.rng.range(0..60);
+        world.fabric.after(wait_ms, SimEvent::Fault(fault));
     }
 }
 
 fn leader(world: &World) -> Option<u64> {
-    let leads = |s: &&Scheduler| s.replica.as_ref().is_some_and(Replica::leads);
+    let leads = |s: &&Scheduler| s.replica.as_ref().is_some_and(Replica::is_active_leader);
     world.schedulers.values().find(leads).map(|scheduler| scheduler.id)
 }
 
 /// Applies the effects of a fired injection that lie outside the failing step: kills and partitions. Re-arms
 /// the injection if the process to kill isn't running.
-pub fn spring(world: &mut World, sprung: Sprung) {
-    let Sprung { trap, node, peer } = sprung;
+pub fn apply_injection(world: &mut World, sprung: FiredInjection) {
+    let FiredInjection { injection, node, peer } = sprung;
     let is_up = |id: u64| world.nodes.get(&id).is_some_and(|node| node.up);
-    let fault = match trap.strike {
+    let fault = match injection.action {
         // The migration step handles these actions itself.
-        Strike::Fail | Strike::Pause => return world.fabric.traps.struck.count(trap),
-        Strike::Kill => Some(Fault::KillAgent(node)),
-        Strike::KillPeer => Some(Fault::KillAgent(peer)).filter(|_| is_up(peer)),
-        Strike::KillLeader => leader(world).map(Fault::KillScheduler),
-        Strike::Cut => {
+        FaultAction::Fail | FaultAction::Pause => return world.fabric.injector.counts.count(injection),
+        FaultAction::Kill => Some(Fault::KillAgent(node)),
+        FaultAction::KillPeer => Some(Fault::KillAgent(peer)).filter(|_| is_up(peer)),
+        FaultAction::KillLeader => leader(world).map(Fault::KillScheduler),
+        FaultAction::Partition => {
             cut(&mut world.fabric, Host::Node(node), Host::Node(peer));
-            let lasts_ms = world.fabric.dice.range(500..9_000);
-            world.fabric.after(lasts_ms, Event::Fault(Fault::MendLink(node, peer)));
-            return world.fabric.traps.struck.count(trap);
+            let lasts_ms = world.fabric.rng.range(500..9_000);
+            world.fabric.after(lasts_ms, SimEvent::Fault(Fault::HealLink(node, peer)));
+            return world.fabric.injector.counts.count(injection);
         }
     };
     match fault {
         Some(fault) => {
-            world.fabric.traps.struck.count(trap);
-            befall(world, fault);
+            world.fabric.injector.counts.count(injection);
+            inject(world, fault);
         }
-        None => world.fabric.traps.arm([trap]),
+        None => world.fabric.injector.arm([injection]),
     }
 }
 
 /// Draws the next random fault.
 fn draw(world: &mut World) -> Fault {
     let nodes = world.nodes.len() as u64;
-    let dice = &mut world.fabric.dice;
-    let node = dice.range(1..nodes + 1);
-    let scheduler = dice.range(1..4);
-    let host = if dice.chance(500) { Host::Node(node) } else { Host::Scheduler(scheduler) };
-    let other = if dice.chance(500) { Host::Node(nodes + 1 - node) } else { Host::Scheduler(4 - scheduler) };
-    match dice.range(0..100) {
-        0..=29 => Fault::Mend,
+    let rng = &mut world.fabric.rng;
+    let node = rng.range(1..nodes + 1);
+    let scheduler = rng.range(1..4);
+    let host = if rng.chance(500) { Host::Node(node) } else { Host::Scheduler(scheduler) };
+    let other = if rng.chance(500) { Host::Node(nodes + 1 - node) } else { Host::Scheduler(4 - scheduler) };
+    match rng.range(0..100) {
+        0..=29 => Fault::Heal,
         30..=36 => Fault::Isolate(host),
         37..=44 => Fault::IsolatePartly(host),
         45..=53 => Fault::CutOneWay(host, other),
         54..=60 => Fault::SplitScheduler(scheduler),
-        61..=63 => Fault::Orphan(dice.range(1..nodes + 1)),
+        61..=63 => Fault::Orphan(rng.range(1..nodes + 1)),
         64..=70 => Fault::KillScheduler(scheduler),
-        71..=77 => Fault::PauseScheduler(scheduler, dice.range(500..16_000)),
+        71..=77 => Fault::PauseScheduler(scheduler, rng.range(500..16_000)),
         78..=87 => Fault::KillAgent(node),
-        88..=90 if world.climate.boots => Fault::Reboot(node),
-        91 if world.climate.boots => Fault::SwitchOff(node),
+        88..=90 if world.fault_profile.reboots => Fault::Reboot(node),
+        91 if world.fault_profile.reboots => Fault::PowerOff(node),
         92 => Fault::KillSchedulers,
-        _ => Fault::Fall(node),
+        _ => Fault::ExitContainer(node),
     }
 }
 
 /// Draws a scripted scenario: a list of faults, each with its time in milliseconds.
-pub fn plot(dice: &mut Dice, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)> {
-    let node = dice.range(1..nodes + 1);
-    let begin_ms = dice.range(12_000..20_000);
+pub fn scenario(rng: &mut SimRng, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)> {
+    let node = rng.range(1..nodes + 1);
+    let begin_ms = rng.range(12_000..20_000);
     let lost_ms = begin_ms + loss_ms;
-    let later_ms = lost_ms + dice.range(1_000..6_000);
-    match dice.range(0..8) {
+    let later_ms = lost_ms + rng.range(1_000..6_000);
+    match rng.range(0..8) {
         // A node is partitioned until its tasks run elsewhere; then all schedulers go down.
         0 => vec![
             (begin_ms, Fault::Isolate(Host::Node(node))),
             (later_ms, Fault::KillSchedulers),
-            (later_ms + dice.range(0..1_000), Fault::Mend),
+            (later_ms + rng.range(0..1_000), Fault::Heal),
         ],
         // More than half of the nodes believe that there is no leader.
-        1 => vec![(begin_ms, Fault::Orphan(nodes / 2 + 1)), (later_ms + 10_000, Fault::Mend)],
+        1 => vec![(begin_ms, Fault::Orphan(nodes / 2 + 1)), (later_ms + 10_000, Fault::Heal)],
         // The leader is deposed without knowing it, and one node still talks to it.
-        2 => vec![(begin_ms, Fault::Depose(node, dice.range(0..3_000))), (later_ms, Fault::Mend)],
+        2 => vec![(begin_ms, Fault::Depose(node, rng.range(0..3_000))), (later_ms, Fault::Heal)],
         // A node reconnects just as it is declared lost.
         3 => vec![
             (begin_ms, Fault::Isolate(Host::Node(node))),
-            (lost_ms - 600 + dice.range(0..800), Fault::Mend),
+            (lost_ms - 600 + rng.range(0..800), Fault::Heal),
         ],
         // The schedulers' wall clocks jump back and forth.
         4 => {
@@ -243,39 +245,41 @@ pub fn plot(dice: &mut Dice, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)> {
                 .collect()
         }
         // Agents act on assignments they can't persist, so restarted agents have stale ones.
-        5 => (1..=nodes).map(|node| (begin_ms / 2, Fault::FillUp(node, dice.range(5_000..40_000)))).collect(),
+        5 => {
+            (1..=nodes).map(|node| (begin_ms / 2, Fault::FillDisk(node, rng.range(5_000..40_000)))).collect()
+        }
         // A node is powered off and deleted.
-        6 => vec![(begin_ms, Fault::SwitchOff(node))],
+        6 => vec![(begin_ms, Fault::PowerOff(node))],
         _ => Vec::new(),
     }
 }
 
 /// Injects a random fault and schedules the next one.
-pub fn strike(world: &mut World) {
-    let (shortest, longest) = world.climate.pause_ms;
-    let wait_ms = world.fabric.dice.range(shortest..longest);
-    world.fabric.after(wait_ms, Event::Storm);
+pub fn inject_random(world: &mut World) {
+    let (shortest, longest) = world.fault_profile.pause_ms;
+    let wait_ms = world.fabric.rng.range(shortest..longest);
+    world.fabric.after(wait_ms, SimEvent::RandomFault);
     let fault = draw(world);
-    befall(world, fault);
+    inject(world, fault);
 }
 
 /// Applies a fault to the simulated cluster.
-pub fn befall(world: &mut World, fault: Fault) {
+pub fn inject(world: &mut World, fault: Fault) {
     world.fabric.note(|| format!("fault: {fault:?}"));
     let hosts = machines(world);
     let fabric = &mut world.fabric;
     match fault {
-        Fault::Mend => fabric.mend(),
+        Fault::Heal => fabric.heal(),
         Fault::Isolate(alone) => hosts.into_iter().for_each(|other| cut(fabric, alone, other)),
         Fault::IsolatePartly(alone) => {
             for other in hosts {
-                if fabric.dice.chance(600) {
+                if fabric.rng.chance(600) {
                     cut(fabric, alone, other);
                 }
             }
         }
         Fault::CutOneWay(from, to) => fabric.set_cut(from, to, true),
-        Fault::MendLink(one, other) => {
+        Fault::HealLink(one, other) => {
             fabric.set_cut(Host::Node(one), Host::Node(other), false);
             fabric.set_cut(Host::Node(other), Host::Node(one), false);
         }
@@ -290,7 +294,7 @@ pub fn befall(world: &mut World, fault: Fault) {
         Fault::KillScheduler(id) => kill_scheduler(world, id, None),
         Fault::KillSchedulers => {
             for id in 1..4 {
-                let away_ms = world.fabric.dice.range(8_000..25_000);
+                let away_ms = world.fabric.rng.range(8_000..25_000);
                 kill_scheduler(world, id, Some(away_ms));
             }
         }
@@ -301,12 +305,12 @@ pub fn befall(world: &mut World, fault: Fault) {
         }
         Fault::SetClock(id, ms) => {
             if let Some(scheduler) = world.schedulers.get_mut(&id) {
-                scheduler.set_ms += ms;
+                scheduler.wall_offset_ms += ms;
             }
         }
-        Fault::FillUp(id, ms) => {
+        Fault::FillDisk(id, ms) => {
             if let Some(node) = world.nodes.get_mut(&id) {
-                node.fill_up(ms, fabric);
+                node.fill_disk(ms, fabric);
             }
         }
         Fault::KillAgent(id) => {
@@ -319,17 +323,17 @@ pub fn befall(world: &mut World, fault: Fault) {
                 node.reboot(fabric);
             }
         }
-        Fault::SwitchOff(id) => switch_off(world, id),
-        Fault::Fall(id) => fall(world, id),
+        Fault::PowerOff(id) => power_off(world, id),
+        Fault::ExitContainer(id) => exit_container(world, id),
     }
 }
 
 /// Powers off a node, but only a registered one, because the user must be able to delete it.
-fn switch_off(world: &mut World, id: u64) {
+fn power_off(world: &mut World, id: u64) {
     let is_known = world.latest().is_some_and(|state| state.node(&name(id)).is_some());
     if let Some(node) = world.nodes.get_mut(&id).filter(|node| node.up && is_known) {
-        node.switch_off(&mut world.fabric);
-        world.user.miss(id);
+        node.power_off(&mut world.fabric);
+        world.user.schedule_deletion(id);
     }
 }
 
@@ -347,7 +351,8 @@ fn cut(fabric: &mut Fabric, one: Host, other: Host) {
 }
 
 fn depose(world: &mut World, node: u64, ms: u64) {
-    let leads = |scheduler: &&mut Scheduler| scheduler.replica.as_ref().is_some_and(Replica::leads);
+    let leads =
+        |scheduler: &&mut Scheduler| scheduler.replica.as_ref().is_some_and(Replica::is_active_leader);
     let Some(leader) = world.schedulers.values_mut().find(leads) else { return };
     let others = (1..4).filter(|other| *other != leader.id);
     for other in others {
@@ -364,10 +369,10 @@ fn kill_scheduler(world: &mut World, id: u64, away_ms: Option<u64>) {
 }
 
 /// Makes a random container on the node exit.
-fn fall(world: &mut World, id: u64) {
+fn exit_container(world: &mut World, id: u64) {
     let Some(node) = world.nodes.get_mut(&id) else { return };
     let instances: Vec<_> = node.kernel.containers.keys().cloned().collect();
-    if let Some(instance) = world.fabric.dice.pick(&instances) {
-        node.fall(&instance, &mut world.fabric);
+    if let Some(instance) = world.fabric.rng.pick(&instances) {
+        node.exit_container(&instance, &mut world.fabric);
     }
 }

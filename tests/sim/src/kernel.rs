@@ -21,7 +21,7 @@ pub type Memory = [u64; PAGES];
 pub struct Container {
     /// Identifies one execution of a task. A migration preserves the ID; a restart or checkpoint restore gets
     /// a new one.
-    pub life: u64,
+    pub execution_id: u64,
     /// The execution's progress, in milliseconds of run time.
     pub counter: u64,
     pub memory: Memory,
@@ -32,8 +32,8 @@ pub struct Container {
     /// CPU quota, in permille of wall time.
     pub quota_permille: u64,
     /// The CPU quota before throttling. Stored on disk, so it survives an agent restart.
-    pub quota_kept: Option<u64>,
-    pub state: State,
+    pub saved_quota: Option<u64>,
+    pub state: ContainerState,
     /// The migration that most recently froze the container.
     pub frozen_for: Option<MigrationId>,
     /// Lease expiry on the node's local clock, when the shim freezes the container. `None` means no lease is
@@ -43,7 +43,7 @@ pub struct Container {
 
 /// The state of a simulated container's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum ContainerState {
     /// No processes exist yet; the shim is waiting to restore them.
     Waiting,
     /// Running, unless the lease has expired.
@@ -57,16 +57,16 @@ pub enum State {
 
 impl Container {
     /// Creates a running container with zeroed counter and memory.
-    pub fn begun(life: u64, lease_ms: Option<u64>) -> Container {
+    pub fn new(execution_id: u64, lease_ms: Option<u64>) -> Container {
         Container {
-            life,
+            execution_id,
             counter: 0,
             memory: [0; PAGES],
             missing: 0,
             fetched: false,
             quota_permille: 1000,
-            quota_kept: None,
-            state: State::Running,
+            saved_quota: None,
+            state: ContainerState::Running,
             frozen_for: None,
             lease_ms,
         }
@@ -75,7 +75,8 @@ impl Container {
     /// Advances the counter to `count`, writing memory on the way. Most executions have a few hot pages and
     /// touch the rest occasionally; one in six dirties all pages faster than they can be sent.
     fn run_to(&mut self, count: u64) {
-        let (hot, every) = if self.life % 6 == 5 { (PAGES as u64, 1) } else { (1 + self.life % 4, 8) };
+        let (hot, every) =
+            if self.execution_id % 6 == 5 { (PAGES as u64, 1) } else { (1 + self.execution_id % 4, 8) };
         for now in self.counter + 1..=count {
             let page = if now % 64 == 0 { now / 64 % PAGES as u64 } else { now / every % hot };
             let page = usize::try_from(page).unwrap_or(0);
@@ -88,20 +89,20 @@ impl Container {
     }
 
     /// Whether two executions write the same pages at the same counter values.
-    pub fn writes_alike(life: u64, other: u64) -> bool {
+    pub fn same_write_pattern(life: u64, other: u64) -> bool {
         life % 12 == other % 12
     }
 
     /// Lowers the CPU quota. Only the first call saves the old quota, because later calls would see a
     /// throttled one.
-    pub fn slow_down(&mut self, permille: u64) {
-        self.quota_kept.get_or_insert(self.quota_permille);
+    pub fn throttle(&mut self, permille: u64) {
+        self.saved_quota.get_or_insert(self.quota_permille);
         self.quota_permille = permille;
     }
 
     /// Restores the saved CPU quota. Nothing else undoes throttling.
-    pub fn lift(&mut self) {
-        self.quota_permille = self.quota_kept.take().unwrap_or(self.quota_permille);
+    pub fn unthrottle(&mut self) {
+        self.quota_permille = self.saved_quota.take().unwrap_or(self.quota_permille);
     }
 
     /// Whether post-copy has yet to fetch the page.
@@ -110,24 +111,24 @@ impl Container {
     }
 
     /// Whether every present page matches what a replay of the execution would have written.
-    pub fn remembers(&self) -> bool {
-        let mut again = Container::begun(self.life, None);
+    pub fn memory_is_intact(&self) -> bool {
+        let mut again = Container::new(self.execution_id, None);
         again.run_to(self.counter);
         (0..PAGES).all(|page| self.lacks(page) || again.memory[page] == self.memory[page])
     }
 
     /// Whether the container is running and its lease hasn't expired at `local_ms`.
     pub fn runs(&self, local_ms: u64) -> bool {
-        self.state == State::Running && self.lease_ms.is_none_or(|end| local_ms < end)
+        self.state == ContainerState::Running && self.lease_ms.is_none_or(|end| local_ms < end)
     }
 
     /// Runs the container from `from_ms` to `to_ms`. Returns its previous counter value, or `None` if it
     /// didn't run.
-    pub fn pass(&mut self, from_ms: u64, to_ms: u64) -> Option<u64> {
+    pub fn advance(&mut self, from_ms: u64, to_ms: u64) -> Option<u64> {
         let end = self.lease_ms.map_or(to_ms, |end| end.min(to_ms));
         let ran = end.saturating_sub(from_ms);
         let before = self.counter;
-        if self.state != State::Running || ran == 0 {
+        if self.state != ContainerState::Running || ran == 0 {
             return None;
         }
         self.run_to(before + ran * self.quota_permille / 1000);

@@ -14,22 +14,22 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
 
-pub mod accidents;
 pub mod check;
-pub mod dice;
 pub mod fabric;
+pub mod failpoints;
 pub mod faults;
 pub mod kernel;
 pub mod load;
 pub mod node;
-pub mod points;
+pub mod operator_errors;
 pub mod replicas;
+pub mod rng;
 pub mod scheduler;
 pub mod user;
 pub mod world;
 
-pub use check::Broken;
-pub use world::{Figures, World};
+pub use check::InvariantViolation;
+pub use world::{RunStats, World};
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,13 +38,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 ///
 /// # Errors
 /// Returns the violated invariant with its virtual time and, if `trace` is set, the preceding events.
-pub fn run(seed: u64, trace: bool) -> Result<Figures, Box<Failure>> {
+pub fn run(seed: u64, trace: bool) -> Result<RunStats, Box<SeedFailure>> {
     let mut world = World::new(seed, trace);
     match world.run() {
-        Ok(()) => Ok(world.figures()),
-        Err(broken) => {
+        Ok(()) => Ok(world.stats()),
+        Err(violation) => {
             let at_ms = world.fabric.now_ms;
-            Err(Box::new(Failure { seed, at_ms, broken, lately: world.fabric.take_trace() }))
+            Err(Box::new(SeedFailure { seed, at_ms, violation, trace: world.fabric.take_trace() }))
         }
     }
 }
@@ -53,13 +53,13 @@ pub fn run(seed: u64, trace: bool) -> Result<Figures, Box<Failure>> {
 #[derive(Debug, Default)]
 pub struct Sweep {
     /// Summed statistics of all successful runs.
-    pub total: Figures,
+    pub total: RunStats,
     /// The runs that violated an invariant.
-    pub failures: Vec<Failure>,
+    pub failures: Vec<SeedFailure>,
 }
 
 /// Runs seeds in parallel on all CPUs, calling `tell` for each failure as soon as it is found.
-pub fn sweep(seeds: Range<u64>, trace: bool, tell: impl Fn(&Failure) + Sync) -> Sweep {
+pub fn sweep(seeds: Range<u64>, trace: bool, on_failure: impl Fn(&SeedFailure) + Sync) -> Sweep {
     let next = AtomicU64::new(seeds.start);
     let work = || {
         let mut swept = Sweep::default();
@@ -69,18 +69,20 @@ pub fn sweep(seeds: Range<u64>, trace: bool, tell: impl Fn(&Failure) + Sync) -> 
                 return swept;
             }
             match run(seed, trace) {
-                Ok(figures) => swept.total = swept.total.plus(figures),
+                Ok(stats) => swept.total = swept.total.plus(stats),
                 Err(failure) => {
-                    tell(&failure);
+                    on_failure(&failure);
                     swept.failures.push(*failure);
                 }
             }
         }
     };
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
-        let swept = threads.into_iter().filter_map(|thread| thread.join().ok());
+        let threads: Vec<_> = (0..cpus).map(|_| scope.spawn(work)).collect();
+        let swept = threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         swept.fold(Sweep::default(), Sweep::plus)
     })
 }
@@ -94,22 +96,22 @@ impl Sweep {
 
 /// A simulation run that violated an invariant.
 #[derive(Debug)]
-pub struct Failure {
+pub struct SeedFailure {
     /// The seed that reproduces the failure.
     pub seed: u64,
     /// Virtual time of the violation, in milliseconds.
     pub at_ms: u64,
-    pub broken: Broken,
+    pub violation: InvariantViolation,
     /// The events that preceded the violation; empty unless tracing was enabled.
-    pub lately: Vec<String>,
+    pub trace: Vec<String>,
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for SeedFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for line in &self.lately {
+        for line in &self.trace {
             writeln!(f, "{line}")?;
         }
-        writeln!(f, "seed {}, {} ms: {}", self.seed, self.at_ms, self.broken)?;
+        writeln!(f, "seed {}, {} ms: {}", self.seed, self.at_ms, self.violation)?;
         write!(f, "replay: cargo run -p dray-sim -- --first {} --trace", self.seed)
     }
 }

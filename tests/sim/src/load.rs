@@ -3,26 +3,26 @@
 //! usage, not demand. Migrations are instantaneous.
 
 use dray_model::assignment::{MigrationReport, TaskReport};
-use dray_model::migration::{Engine, Milestone, Side};
-use dray_model::node::{About, Capabilities};
-use dray_model::placement::Counted;
-use dray_model::resources::Amounts;
-use dray_model::usage::{History, NodeUsage, TaskUsage, UsageHistories, millis};
-use dray_model::{Desired, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName};
+use dray_model::migration::{Milestone, Side, TrackingEngine};
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::placement::CountedResources;
+use dray_model::resources::ResourceAmounts;
+use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory, millis};
+use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName};
 use scheduler_core::balance::Balancer;
-use scheduler_core::load::{Loads, Metrics};
-use scheduler_core::plan::Config;
+use scheduler_core::load::{ClusterLoad, Metrics};
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, plan};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// A task's resource demand: CPU cores and bytes of memory.
-pub type Wants = (f32, u64);
+pub type TaskDemand = (f32, u64);
 
 /// A fault-free model of a cluster, driven directly by commands.
 #[derive(Debug)]
-pub struct Model {
+pub struct ClusterModel {
     /// The schedulers' replicated state.
     pub state: State,
     /// The leader's clock, in milliseconds.
@@ -32,10 +32,10 @@ pub struct Model {
     balancer: Balancer,
 }
 
-impl Default for Model {
-    fn default() -> Model {
+impl Default for ClusterModel {
+    fn default() -> ClusterModel {
         let state = State::new("10.88.0.0/16".parse().expect("a valid range"));
-        Model { state, now_ms: 0, metrics: Metrics::default(), balancer: Balancer::new(0) }
+        ClusterModel { state, now_ms: 0, metrics: Metrics::default(), balancer: Balancer::new(0) }
     }
 }
 
@@ -49,7 +49,7 @@ pub fn index_of(name: &str) -> usize {
     name[1..].parse().expect("a name of the model")
 }
 
-impl Model {
+impl ClusterModel {
     /// Applies an operation to the state machine as the next log entry.
     pub fn apply(&mut self, op: Op) -> Result<Reply, Refusal> {
         let index = self.state.applied() + 1;
@@ -61,19 +61,19 @@ impl Model {
     }
 
     /// Adds a node. Nodes are assigned to three zones round-robin.
-    pub fn add_node(&mut self, cpu_millis: u64, memory_bytes: u64, counted: Counted) {
+    pub fn add_node(&mut self, cpu_millis: u64, memory_bytes: u64, counted: CountedResources) {
         let index = self.state.nodes().len();
         let ip = Ipv4Addr::from(0xC612_0000 + u32::try_from(index).expect("few nodes"));
-        let engines = [Engine::WriteProtect].into();
-        let about = About {
+        let engines = [TrackingEngine::WriteProtect].into();
+        let about = NodeInfo {
             boot_id: "1".into(),
             labels: [("zone".into(), format!("z{}", index % 3))].into(),
-            capacity: Amounts { cpu_millis, memory_bytes, pids: 1 << 20, disk_bytes: 0 },
+            capacity: ResourceAmounts { cpu_millis, memory_bytes, pids: 1 << 20, disk_bytes: 0 },
             peer_address: SocketAddr::from((ip, 7100)),
             underlay_ip: ip,
             capabilities: Capabilities { criu: "4.2.1".into(), engines, counted, ..Capabilities::default() },
         };
-        self.must(Op::RegisterNode { name: node_name(index), about: Box::new(about) });
+        self.must(Op::RegisterNode { name: node_name(index), info: Box::new(about) });
         if index == 0 {
             self.must(Op::ImportImage {
                 node: node_name(0),
@@ -110,29 +110,29 @@ impl Model {
         let task = TaskId { workload: workload.clone(), slot };
         self.must(Op::CreateTask { workload: workload.clone(), slot });
         self.apply(Op::Place { task: task.clone(), node: node_name(node) })?;
-        self.obey(&task);
+        self.report_desired_phase(&task);
         Ok(())
     }
 
     /// Runs the planner until it has nothing left to do, which places pending tasks.
     pub fn settle(&mut self) {
         loop {
-            let steps = plan(&self.state, self.now_ms, &Config::default()).steps;
+            let steps = plan(&self.state, self.now_ms, &PlannerConfig::default()).steps;
             if steps.is_empty() {
                 return;
             }
             for op in steps.into_iter().map(|step| step.op) {
                 self.must(op.clone());
                 if let Op::Place { task, .. } | Op::StopTask { task } = op {
-                    self.obey(&task);
+                    self.report_desired_phase(&task);
                 }
             }
         }
     }
 
-    fn obey(&mut self, id: &TaskId) {
+    fn report_desired_phase(&mut self, id: &TaskId) {
         let task = self.state.task(id).expect("the task exists");
-        let phase = if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+        let phase = if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
         let report = TaskReport::new(id.clone(), task.epoch, phase, self.now_ms);
         self.report(&task.node.clone().expect("the task is placed on a node"), vec![report], Vec::new());
     }
@@ -147,21 +147,21 @@ impl Model {
             checkpoints: Vec::new(),
             all_checkpoints: false,
             discarded_volumes: Vec::new(),
-            copies: Vec::new(),
+            replicas: Vec::new(),
             disk_pressure: None,
         });
     }
 
     /// Advances time by `ms`, then has all nodes report usage. Returns each node's total CPU demand in cores.
-    pub fn run_for(&mut self, ms: u64, wants: impl Fn(&TaskId) -> Wants) -> Vec<f32> {
-        let first = History::from_slots(&[], 0, 0, self.now_ms);
+    pub fn run_for(&mut self, ms: u64, wants: impl Fn(&TaskId) -> TaskDemand) -> Vec<f32> {
+        let first = UsageHistory::from_slots(&[], 0, 0, self.now_ms);
         self.now_ms += ms;
         let measure = |node: &dray_model::Node| {
             let all: Vec<_> =
                 self.state.tasks_on(&node.name).map(|task| (task.id.clone(), wants(&task.id))).collect();
             let wanted: f32 = all.iter().map(|(_, (cores, _))| cores).sum();
-            let overload = (wanted * 1000.0 / node.about.capacity.cpu_millis as f32).max(1.0);
-            let usage = |(cores, bytes): Wants| TaskUsage {
+            let overload = (wanted * 1000.0 / node.info.capacity.cpu_millis as f32).max(1.0);
+            let usage = |(cores, bytes): TaskDemand| TaskUsage {
                 cpu_millis: millis(cores / overload),
                 cpu_pressure_permille: Some(if overload > 1.0 { 500 } else { 0 }),
                 working_set_bytes: bytes,
@@ -186,7 +186,7 @@ impl Model {
     }
 
     /// Returns node and task loads as the leader sees them.
-    pub fn loads(&self) -> Loads {
+    pub fn loads(&self) -> ClusterLoad {
         self.metrics.loads(&self.state, self.now_ms)
     }
 
@@ -212,7 +212,7 @@ impl Model {
             link_limit: None,
         });
         let report = |side, milestone| {
-            vec![MigrationReport { migration: id, side, milestone, figures: Default::default() }]
+            vec![MigrationReport { migration: id, side, milestone, stats: Default::default() }]
         };
         for milestone in [Milestone::Prepared, Milestone::Restored, Milestone::Resumed] {
             self.report(target, Vec::new(), report(Side::Target, milestone));
@@ -224,9 +224,9 @@ impl Model {
 
 /// A one-day usage trace in five-minute steps, for tasks without resource requests.
 #[derive(Debug, Clone, Default)]
-pub struct Day {
+pub struct DayTrace {
     /// Resource demand, indexed by task and then by step.
-    pub wants: Vec<Vec<Wants>>,
+    pub demand: Vec<Vec<TaskDemand>>,
     /// The index of each task's initial node.
     pub start: Vec<usize>,
     /// Number of nodes.
@@ -235,7 +235,7 @@ pub struct Day {
     pub cores: u64,
 }
 
-/// The result of replaying a [`Day`] against the balancer.
+/// The result of replaying a [`DayTrace`] against the balancer.
 #[derive(Debug, Clone, Default)]
 pub struct Replay {
     /// For each step after the first: each node's CPU demand in cores, and the number of nodes with tasks.
@@ -247,20 +247,20 @@ pub struct Replay {
 /// Duration of one trace step: five minutes.
 pub const STEP_MS: u64 = 300_000;
 
-impl Day {
+impl DayTrace {
     /// Replays the trace, balancing after each step. The resulting placement must then serve the next step's
     /// demand.
     pub fn replay(&self, mode: dray_model::balancer::BalancerMode) -> Replay {
-        let (mut model, mut replay) = (Model::default(), Replay::default());
-        (0..self.nodes).for_each(|_| model.add_node(self.cores * 1000, 1 << 50, Counted::new()));
+        let (mut model, mut replay) = (ClusterModel::default(), Replay::default());
+        (0..self.nodes).for_each(|_| model.add_node(self.cores * 1000, 1 << 50, CountedResources::new()));
         model.must(Op::ConfigureBalancer { mode: Some(mode), eagerness: None, quiet_hours: None });
         for (index, node) in self.start.iter().enumerate() {
             let name = model.add_workload(index, 1, &json!({}), json!({})).expect("a valid workload");
             model.place(&name, 0, *node).expect("a task without requests fits");
         }
-        let steps = self.wants.first().map_or(0, Vec::len);
+        let steps = self.demand.first().map_or(0, Vec::len);
         for step in 0..steps {
-            let wanted = model.run_for(STEP_MS, |task| self.wants[index_of(task.workload.as_str())][step]);
+            let wanted = model.run_for(STEP_MS, |task| self.demand[index_of(task.workload.as_str())][step]);
             let in_use =
                 model.state.nodes().keys().filter(|node| !model.state.usage(node).tasks.is_empty()).count();
             replay.steps.extend((step > 0).then_some((wanted, in_use)));

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use dray_sim::points::Trap;
+use dray_sim::failpoints::Injection;
 use dray_sim::{Sweep, sweep};
 use std::process::ExitCode;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use std::time::Instant;
 const USAGE: &str = "usage: dray-sim [--seeds N] [--first SEED] [--trace]";
 
 /// With at least this many seeds, every fault action must have been injected at every migration failpoint.
-const ENOUGH: u64 = 10_000;
+const FULL_COVERAGE_SEEDS: u64 = 10_000;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -38,20 +38,20 @@ fn parse(arguments: &[String]) -> Option<(u64, u64, bool)> {
 }
 
 fn run_all(first: u64, seeds: u64, trace: bool) -> ExitCode {
-    let began = Instant::now();
+    let started = Instant::now();
     let Sweep { total, failures } =
         sweep(first..first.saturating_add(seeds), trace, |failure| println!("{failure}"));
-    let took = began.elapsed();
+    let took = started.elapsed();
     let each = took.as_secs_f64() * 1000.0 / seeds.max(1) as f64;
-    println!("{}", total.strikes);
+    println!("{}", total.injections);
     println!(
         "{seeds} seeds, {} failed, {:.1} s, {each:.1} ms each: {total:?}",
         failures.len(),
         took.as_secs_f64()
     );
-    let missing = if seeds < ENOUGH { Vec::new() } else { total.strikes.missing() };
-    for Trap { point, strike } in &missing {
-        println!("not covered: failpoint {} was never injected with {strike:?}", point.name());
+    let missing = if seeds < FULL_COVERAGE_SEEDS { Vec::new() } else { total.injections.missing() };
+    for Injection { point, action } in &missing {
+        println!("not covered: failpoint {} was never injected with {action:?}", point.name());
     }
     if failures.is_empty() && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,10 +1,10 @@
 //! Volume replication invariants, checked whenever the Raft log has advanced.
 
-use crate::check::Broken;
-use crate::node::{Node, Written, number_of};
+use crate::check::InvariantViolation;
+use crate::node::{Node, VolumeContents, number_of};
 use crate::user::MAX_LAG;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Liveness, Volume, VolumeCopy, VolumeDir};
+use dray_model::{Liveness, Volume, VolumeDir, VolumeReplica};
 use scheduler_core::State;
 use scheduler_core::replication::VolumeGroup;
 use std::collections::BTreeMap;
@@ -23,20 +23,20 @@ pub struct ReplicaCheck {
 #[derive(Debug)]
 struct SeenGroup {
     first: Volume,
-    complete: Option<VolumeCopy>,
+    complete: Option<VolumeReplica>,
     /// Contents of the complete replica. Timestamps aren't comparable, because nodes stamp snapshots while
     /// the leader stamps a former primary.
-    written: Option<Written>,
+    written: Option<VolumeContents>,
     is_replicated: bool,
 }
 
 impl ReplicaCheck {
     /// Checks the replication invariants against the newest state. The error names the violated invariant.
-    pub fn check(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+    pub fn check(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
         let mut seen = BTreeMap::new();
-        for group in VolumeGroup::all(state).filter(|group| !group.first().id.is_left_behind()) {
+        for group in VolumeGroup::all(state).filter(|group| !group.first().id.is_detached()) {
             let first = group.first().clone();
-            let broken = |rule| Broken::Replica { task: first.id.task.clone(), rule };
+            let broken = |rule| InvariantViolation::Replica { task: first.id.task.clone(), rule };
             is_one_snapshot_on_one_node(&group, nodes).map_err(broken)?;
             let (complete, is_replicated) = (group.complete_replica().cloned(), group.policy().is_some());
             let written = complete.as_ref().and_then(|replica| read(nodes, &replica.node, &replica.dir));
@@ -63,7 +63,7 @@ fn require(holds: bool, rule: &'static str) -> Result<(), &'static str> {
     if holds { Ok(()) } else { Err(rule) }
 }
 
-fn read(nodes: &BTreeMap<u64, Node>, node: &NodeName, dir: &VolumeDir) -> Option<Written> {
+fn read(nodes: &BTreeMap<u64, Node>, node: &NodeName, dir: &VolumeDir) -> Option<VolumeContents> {
     nodes.get(&number_of(node)?)?.volumes.get(dir).copied()
 }
 
@@ -71,15 +71,21 @@ fn is_one_snapshot_on_one_node(
     group: &VolumeGroup<'_>,
     nodes: &BTreeMap<u64, Node>,
 ) -> Result<(), &'static str> {
-    let has_none = group.volumes().all(|volume| volume.copy.is_none());
-    require(has_none || group.replica_node().is_some(), "all volumes of a task must be replicated to the same node")?;
+    let has_none = group.volumes().all(|volume| volume.replica.is_none());
+    require(
+        has_none || group.replica_node().is_some(),
+        "all volumes of a task must be replicated to the same node",
+    )?;
     let Some(complete) = group.complete_replica() else { return Ok(()) };
     let part = |volume: &Volume| {
         read(nodes, &complete.node, &volume.replicas().find(|one| one.node == complete.node)?.dir)
     };
-    let parts: Vec<Option<Written>> = group.volumes().map(part).collect();
+    let parts: Vec<Option<VolumeContents>> = group.volumes().map(part).collect();
     require(parts[0].is_some(), "a complete replica must exist on its node's disk")?;
-    require(parts.iter().all(|part| *part == parts[0]), "all volumes of a replica must come from the same snapshot")?;
+    require(
+        parts.iter().all(|part| *part == parts[0]),
+        "all volumes of a replica must come from the same snapshot",
+    )?;
     let primary = read(nodes, &group.first().node, &group.first().dir);
     require(!complete.in_sync || parts[0] == primary, "an in-sync replica must contain the last write")
 }
@@ -116,7 +122,7 @@ fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) ->
 
 /// Checks that a failover loses no more than `maxLag`. The simulated user never forces a failover, except by
 /// deleting the node.
-fn is_within_max_lag(state: &State, before: &SeenGroup, replica: &VolumeCopy) -> Result<(), &'static str> {
+fn is_within_max_lag(state: &State, before: &SeenGroup, replica: &VolumeReplica) -> Result<(), &'static str> {
     let lost = state.node(&before.first.node).filter(|node| node.liveness == Liveness::Lost);
     let lag_ms = lost
         .filter(|_| !replica.in_sync)

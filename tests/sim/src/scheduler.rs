@@ -10,20 +10,21 @@ mod sessions;
 
 pub use disk::Disk;
 
-use crate::check::Broken;
-use crate::fabric::{Event as Happening, Fabric, Host, Packet};
-use crate::node::{Clock, FromNode};
-use crate::user::{Answer, Request};
+use crate::check::InvariantViolation;
+use crate::fabric::{Fabric, Host, Packet, SimEvent};
+use crate::node::{DriftingClock, FromNode};
+use crate::user::{UserRequest, UserResponse};
 use dray_model::assignment::{Assignment, AssignmentDiff};
-use lead::Leading;
+use lead::LeaderState;
 use scheduler_core::admission::Admission;
-use scheduler_core::assignment::Duties;
-use scheduler_core::liveness::Timing;
-use scheduler_core::plan::Config as Planning;
+use scheduler_core::assignment::CheckpointAssignments;
+use scheduler_core::liveness::HeartbeatTiming;
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::replica::{
-    Answer as Applied, Config, Effects, Fatal, Finished, ReadAnswer, StartError, Ticket,
+    Effects, EncodedSnapshot, FatalError, ProposalResponse as Applied, ReadResponse, ReplicaConfig,
+    StartError, Ticket,
 };
-use scheduler_core::{Change, Command, Concerned, Level, Op, Replica, State};
+use scheduler_core::{AffectedNodes, Change, ClusterVersion, Command, Op, Replica, State};
 use sessions::Session;
 use std::collections::BTreeMap;
 
@@ -34,7 +35,7 @@ const TICK_MS: u64 = 100;
 #[derive(Debug, Clone)]
 pub enum ToNode {
     /// This scheduler can't accept the session; the agent should try the leader.
-    Elsewhere {
+    Redirect {
         /// The leader's ID, if known.
         leader: Option<u64>,
     },
@@ -60,17 +61,17 @@ pub enum ToNode {
 
 /// A timer of a simulated scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Timer {
+pub enum SchedulerTimer {
     /// Advances Raft's logical clock.
     Tick,
     /// The pending disk write has completed.
     Persisted,
     /// Runs one iteration of the leader loop.
-    Look,
+    LeaderLoop,
     /// The background snapshot write has completed.
-    Written,
+    SnapshotWritten,
     /// The process resumes after a pause.
-    GoOn,
+    Resume,
     /// The process starts.
     Start,
 }
@@ -81,9 +82,9 @@ enum Input {
     Tick,
     Raft(Vec<u8>),
     SnapshotSent(u64, bool),
-    Snapshot(Box<Finished>),
+    Snapshot(Box<EncodedSnapshot>),
     Session(u64, u64, FromNode),
-    Request(Request),
+    Request(UserRequest),
 }
 
 /// The originator of a Raft proposal, which awaits its result.
@@ -104,7 +105,7 @@ enum Reader {
     /// The leader loop, confirming its election in the given term.
     Term(u64),
     /// A heartbeat that awaits acknowledgment: session ID and sequence number.
-    Beat(u64, u64),
+    Heartbeat(u64, u64),
     /// A user's read, with its request number.
     User(u64),
 }
@@ -116,21 +117,21 @@ pub struct Scheduler {
     /// Incarnation of the process. Timers of earlier incarnations are ignored.
     pub process: u64,
     /// The machine's monotonic clock.
-    pub clock: Clock,
+    pub clock: DriftingClock,
     /// Offset of the wall clock from the monotonic clock, in milliseconds.
-    pub set_ms: i64,
+    pub wall_offset_ms: i64,
     /// The clock that timestamps commands while this scheduler leads.
-    leads_by: scheduler_core::Clock,
+    leader_clock: scheduler_core::Clock,
     /// The highest cluster version that the installed binary supports. A restart may install another binary.
-    pub knows: Level,
+    pub supported_version: ClusterVersion,
     /// The Raft voters listed in the scheduler's config.
     pub peers: Vec<u64>,
     /// Whether the operator error phase is active. If so, the process may refuse to run while its machine
     /// stays up.
     pub is_tampered_with: bool,
     admission: Admission,
-    timing: Timing,
-    planning: Planning,
+    timing: HeartbeatTiming,
+    planning: PlannerConfig,
     /// The Raft replica; `None` while the process is down.
     pub replica: Option<Replica>,
     disk: Disk,
@@ -141,27 +142,27 @@ pub struct Scheduler {
     proposers: BTreeMap<Ticket, Proposer>,
     readers: BTreeMap<Ticket, Reader>,
     sessions: BTreeMap<u64, Session>,
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
     /// Every node's checkpoint assignments, as of the last log entry that changed them.
-    duties: Duties,
+    assignments: CheckpointAssignments,
     /// Describes a node whose assignment a log entry changed without marking the node as affected.
-    overlooked: Option<String>,
+    missed_update: Option<String>,
     /// A snapshot that a simulated background thread is writing.
-    drafted: Option<Box<Finished>>,
+    drafted: Option<Box<EncodedSnapshot>>,
     /// The changes that each log entry produced, for comparing replicas.
     pub history: BTreeMap<u64, Vec<Change>>,
 }
 
 impl Scheduler {
     /// Creates a scheduler whose process hasn't started yet.
-    pub fn new(id: u64, clock: Clock, timing: Timing, planning: Planning) -> Scheduler {
+    pub fn new(id: u64, clock: DriftingClock, timing: HeartbeatTiming, planning: PlannerConfig) -> Scheduler {
         Scheduler {
             id,
             process: 0,
             clock,
-            set_ms: 0,
-            leads_by: scheduler_core::Clock::default(),
-            knows: Level::TEST_NEXT,
+            wall_offset_ms: 0,
+            leader_clock: scheduler_core::Clock::default(),
+            supported_version: ClusterVersion::TEST_NEXT,
             peers: vec![1, 2, 3],
             is_tampered_with: false,
             admission: Admission::new(timing.lease_ms),
@@ -176,8 +177,8 @@ impl Scheduler {
             readers: BTreeMap::new(),
             sessions: BTreeMap::new(),
             leading: None,
-            duties: Duties::default(),
-            overlooked: None,
+            assignments: CheckpointAssignments::default(),
+            missed_update: None,
             drafted: None,
             history: BTreeMap::new(),
         }
@@ -192,8 +193,8 @@ impl Scheduler {
         self.replica.as_ref().map(Replica::state)
     }
 
-    fn after(&self, ms: u64, timer: Timer, fabric: &mut Fabric) {
-        fabric.after(ms, Happening::Scheduler(self.id, self.process, timer));
+    fn after(&self, ms: u64, timer: SchedulerTimer, fabric: &mut Fabric) {
+        fabric.after(ms, SimEvent::Scheduler(self.id, self.process, timer));
     }
 
     fn start(&mut self, seed: u64, fabric: &mut Fabric) -> Result<(), StartError> {
@@ -201,7 +202,7 @@ impl Scheduler {
             return Ok(());
         }
         fabric.note(|| format!("scheduler-{} starts", self.id));
-        let config = Config {
+        let config = ReplicaConfig {
             id: self.id,
             voters: self.peers.clone(),
             cidr: "10.88.0.0/16".parse().expect("a valid range"),
@@ -212,13 +213,13 @@ impl Scheduler {
             compare_ticks: 200,
             nonce: self.process << 8 | self.id,
             seed: seed.wrapping_mul(31) + self.id,
-            knows: self.knows,
+            max_version: self.supported_version,
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         self.replica = Some(Replica::new(config, self.disk.recovered(), &logger)?);
         self.observe_leader(fabric);
-        self.after(TICK_MS, Timer::Tick, fabric);
-        self.after(TICK_MS / 2, Timer::Look, fabric);
+        self.after(TICK_MS, SchedulerTimer::Tick, fabric);
+        self.after(TICK_MS / 2, SchedulerTimer::LeaderLoop, fabric);
         Ok(())
     }
 
@@ -226,44 +227,56 @@ impl Scheduler {
     /// either completed or lost.
     pub fn crash(&mut self, away_ms: Option<u64>, fabric: &mut Fabric) {
         fabric.note(|| format!("scheduler-{} is killed", self.id));
-        if let Some(effects) = self.writing.take().filter(|_| fabric.dice.chance(500)) {
+        if let Some(effects) = self.writing.take().filter(|_| fabric.rng.chance(500)) {
             self.disk.persist(&effects.persist);
         }
         let disk = std::mem::take(&mut self.disk);
         let history = std::mem::take(&mut self.history);
         let process = self.process + 1;
-        let knows = self.install(fabric);
+        let supported_version = self.install(fabric);
         let anew = Scheduler::new(self.id, self.clock, self.timing, self.planning.clone());
-        let Scheduler { set_ms, is_tampered_with, .. } = *self;
+        let Scheduler { wall_offset_ms, is_tampered_with, .. } = *self;
         let peers = self.peers.clone();
-        *self = Scheduler { disk, history, process, knows, set_ms, peers, is_tampered_with, ..anew };
-        let soon_ms = fabric.dice.delay(200..4_000, 5_000..20_000);
-        self.after(away_ms.unwrap_or(soon_ms), Timer::Start, fabric);
+        *self = Scheduler {
+            disk,
+            history,
+            process,
+            supported_version,
+            wall_offset_ms,
+            peers,
+            is_tampered_with,
+            ..anew
+        };
+        let default_delay_ms = fabric.rng.delay(200..4_000, 5_000..20_000);
+        self.after(away_ms.unwrap_or(default_delay_ms), SchedulerTimer::Start, fabric);
     }
 
     /// Picks the binary version for the next process. An older version is never installed once the cluster
     /// version has been raised.
-    fn install(&self, fabric: &mut Fabric) -> Level {
-        let first = self.state().is_none_or(|state| state.level() == Level::FIRST);
-        match fabric.dice.range(0..10) {
-            _ if self.is_tampered_with => self.knows,
-            0..=4 => Level::TEST_NEXT,
-            5 | 6 if first => Level::FIRST,
-            _ => self.knows,
+    fn install(&self, fabric: &mut Fabric) -> ClusterVersion {
+        let first = self.state().is_none_or(|state| state.cluster_version() == ClusterVersion::FIRST);
+        match fabric.rng.range(0..10) {
+            _ if self.is_tampered_with => self.supported_version,
+            0..=4 => ClusterVersion::TEST_NEXT,
+            5 | 6 if first => ClusterVersion::FIRST,
+            _ => self.supported_version,
         }
     }
 
     /// Installs the latest version and restarts the process.
     pub fn upgrade(&mut self, fabric: &mut Fabric) {
         self.crash(Some(100), fabric);
-        self.knows = Level::TEST_NEXT;
+        self.supported_version = ClusterVersion::TEST_NEXT;
     }
 
     /// Proposes the next cluster version, if this scheduler is the leader.
-    pub fn raise_level(&mut self, fabric: &mut Fabric) {
-        let next = self.state().map(|state| state.level().next()).filter(|next| *next <= Level::TEST_NEXT);
+    pub fn raise_cluster_version(&mut self, fabric: &mut Fabric) {
+        let next = self
+            .state()
+            .map(|state| state.cluster_version().next())
+            .filter(|next| *next <= ClusterVersion::TEST_NEXT);
         if let Some(to) = next.filter(|_| self.leads()) {
-            self.propose(Op::RaiseLevel { to }, Proposer::Nobody, fabric);
+            self.propose(Op::RaiseClusterVersion { to }, Proposer::Nobody, fabric);
         }
     }
 
@@ -271,50 +284,62 @@ impl Scheduler {
     pub fn pause(&mut self, ms: u64, fabric: &mut Fabric) {
         fabric.note(|| format!("scheduler-{} is paused for {ms} ms", self.id));
         self.paused = true;
-        self.after(ms, Timer::GoOn, fabric);
+        self.after(ms, SchedulerTimer::Resume, fabric);
     }
 
     /// Handles an expired timer of the current process. Fails if the scheduler hits a fatal error.
-    pub fn on(&mut self, timer: Timer, seed: u64, fabric: &mut Fabric) -> Result<(), Broken> {
+    pub fn on_timer(
+        &mut self,
+        timer: SchedulerTimer,
+        seed: u64,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
         match timer {
-            Timer::Start => {
+            SchedulerTimer::Start => {
                 return match self.start(seed, fabric) {
                     Ok(()) => Ok(()),
                     // The cluster version was raised just as an older binary was installed. That binary
                     // refuses to start, so upgrade it.
-                    Err(StartError::Level(_)) => {
+                    Err(StartError::Version(_)) => {
                         self.upgrade(fabric);
                         Ok(())
                     }
-                    Err(StartError::OtherVoters { .. }) if self.is_tampered_with => Ok(()),
-                    Err(error) => Err(Broken::Stopped { id: self.id, why: format!("{error:?}") }),
+                    Err(StartError::VotersMismatch { .. }) if self.is_tampered_with => Ok(()),
+                    Err(error) => {
+                        Err(InvariantViolation::SchedulerFailed { id: self.id, why: format!("{error:?}") })
+                    }
                 };
             }
-            Timer::Tick => {
-                self.after(TICK_MS * 1000 / self.clock.rate, Timer::Tick, fabric);
+            SchedulerTimer::Tick => {
+                self.after(TICK_MS * 1000 / self.clock.rate, SchedulerTimer::Tick, fabric);
                 // Ticks missed while the process is busy or paused are dropped.
                 if self.is_free() {
                     self.waiting.push(Input::Tick);
                 }
             }
-            Timer::Persisted => self.persisted(fabric),
-            Timer::Look => {
-                self.after(TICK_MS / 2, Timer::Look, fabric);
+            SchedulerTimer::Persisted => self.persisted(fabric),
+            SchedulerTimer::LeaderLoop => {
+                self.after(TICK_MS / 2, SchedulerTimer::LeaderLoop, fabric);
                 if self.is_free() {
-                    self.look(fabric);
+                    self.run_leader_loop(fabric);
                 }
             }
-            Timer::Written => self.waiting.extend(self.drafted.take().map(Input::Snapshot)),
-            Timer::GoOn => self.paused = false,
+            SchedulerTimer::SnapshotWritten => self.waiting.extend(self.drafted.take().map(Input::Snapshot)),
+            SchedulerTimer::Resume => self.paused = false,
         }
         self.pump(fabric)
     }
 
     /// Handles an incoming packet. Fails if the scheduler hits a fatal error.
-    pub fn receive(&mut self, from: Host, packet: Packet, fabric: &mut Fabric) -> Result<(), Broken> {
+    pub fn receive(
+        &mut self,
+        from: Host,
+        packet: Packet,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
         if self.replica.is_none() {
             if let (Host::Node(node), Packet::Up(session, _), true) = (from, packet, self.is_tampered_with) {
-                self.say(session, node, ToNode::Closed, fabric);
+                self.send_to_agent(session, node, ToNode::Closed, fabric);
             }
             return Ok(());
         }
@@ -324,7 +349,7 @@ impl Scheduler {
                 self.waiting.push(Input::Session(session, node, *message));
             }
             (_, Packet::Request(request)) => self.waiting.push(Input::Request(*request)),
-            (_, Packet::Up(..) | Packet::Down(..) | Packet::Peer(_) | Packet::Answer(_)) => {}
+            (_, Packet::Up(..) | Packet::Down(..) | Packet::Peer(_) | Packet::Response(_)) => {}
         }
         self.pump(fabric)
     }
@@ -334,37 +359,37 @@ impl Scheduler {
     }
 
     /// Processes queued input and performs its effects, until a disk write starts or nothing is left.
-    fn pump(&mut self, fabric: &mut Fabric) -> Result<(), Broken> {
+    fn pump(&mut self, fabric: &mut Fabric) -> Result<(), InvariantViolation> {
         while self.is_free() {
             for input in std::mem::take(&mut self.waiting) {
-                self.take_in(input, fabric).or_else(|fatal| self.stop_for(&fatal, fabric))?;
+                self.handle_input(input, fabric).or_else(|fatal| self.stop_for(&fatal, fabric))?;
             }
             let Some(replica) = &mut self.replica else { return Ok(()) };
             match replica.ready() {
                 Ok(Some(effects)) => self.perform(effects, fabric),
                 Ok(None) => break,
-                Err(Fatal::Level(_)) => self.upgrade(fabric),
+                Err(FatalError::Version(_)) => self.upgrade(fabric),
                 Err(fatal) => self.stop_for(&fatal, fabric)?,
             }
-            if let Some(what) = self.overlooked.take() {
-                return Err(Broken::Overlooked { what });
+            if let Some(what) = self.missed_update.take() {
+                return Err(InvariantViolation::MissedAssignmentUpdate { what });
             }
         }
         Ok(())
     }
 
-    fn stop_for(&mut self, fatal: &Fatal, fabric: &mut Fabric) -> Result<(), Broken> {
+    fn stop_for(&mut self, fatal: &FatalError, fabric: &mut Fabric) -> Result<(), InvariantViolation> {
         if !(self.is_tampered_with && fatal.needs_quarantine()) {
-            return Err(Broken::Stopped { id: self.id, why: format!("{fatal:?}") });
+            return Err(InvariantViolation::SchedulerFailed { id: self.id, why: format!("{fatal:?}") });
         }
         fabric.note(|| format!("scheduler-{} is quarantined: {fatal}", self.id));
-        fabric.accidents.quarantines += 1;
+        fabric.safeguards.quarantines += 1;
         self.crash(None, fabric);
         self.disk.is_quarantined = true;
         Ok(())
     }
 
-    fn take_in(&mut self, input: Input, fabric: &mut Fabric) -> Result<(), Fatal> {
+    fn handle_input(&mut self, input: Input, fabric: &mut Fabric) -> Result<(), FatalError> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
         match input {
             Input::Tick => replica.tick(),
@@ -372,7 +397,7 @@ impl Scheduler {
             Input::Raft(bytes) => drop(replica.step(&bytes)),
             Input::SnapshotSent(to, arrived) => replica.snapshot_sent(to, arrived),
             Input::Snapshot(finished) => replica.finish_snapshot(*finished)?,
-            Input::Session(session, node, message) => self.hear(session, node, message, fabric),
+            Input::Session(session, node, message) => self.on_agent_message(session, node, message, fabric),
             Input::Request(request) => self.serve(request, fabric),
         }
         Ok(())
@@ -382,16 +407,16 @@ impl Scheduler {
         self.send_all(std::mem::take(&mut effects.early), fabric);
         if let Some(finished) = effects.draft.take().and_then(|draft| draft.finish().ok()) {
             self.drafted = Some(Box::new(finished));
-            let takes_ms = fabric.dice.delay(1..50, 50..5_000);
-            self.after(takes_ms, Timer::Written, fabric);
+            let takes_ms = fabric.rng.delay(1..50, 50..5_000);
+            self.after(takes_ms, SchedulerTimer::SnapshotWritten, fabric);
         }
         if effects.persist.is_empty() {
             self.finish(effects, fabric);
         } else {
             self.writing = Some(effects);
-            let slow = fabric.dice.chance(fabric.weather.slow_writes);
-            let takes_ms = fabric.dice.range(if slow { 20..600 } else { 1..6 });
-            self.after(takes_ms, Timer::Persisted, fabric);
+            let slow = fabric.rng.chance(fabric.fault_rates.slow_writes);
+            let takes_ms = fabric.rng.range(if slow { 20..600 } else { 1..6 });
+            self.after(takes_ms, SchedulerTimer::Persisted, fabric);
         }
     }
 
@@ -405,18 +430,18 @@ impl Scheduler {
     /// Performs the effects that had to wait for the disk write.
     fn finish(&mut self, effects: Effects, fabric: &mut Fabric) {
         self.send_all(effects.messages, fabric);
-        let mut concerned = if effects.restored { Concerned::everyone() } else { Concerned::default() };
+        let mut concerned = if effects.restored { AffectedNodes::all() } else { AffectedNodes::default() };
         for applied in effects.applied {
-            concerned.merge(applied.concerned);
+            concerned.merge(applied.affected);
             self.history.insert(applied.index, applied.changes);
         }
-        for answer in effects.answers {
-            self.answered(answer, fabric);
+        for answer in effects.responses {
+            self.on_proposal_result(answer, fabric);
         }
         for read in effects.reads {
-            self.was_read(read, fabric);
+            self.on_read_result(read, fabric);
         }
-        if !concerned.is_nobody() {
+        if !concerned.is_empty() {
             self.assign(&concerned, fabric);
         }
     }
@@ -430,35 +455,35 @@ impl Scheduler {
         }
     }
 
-    fn answered(&mut self, answer: Applied, fabric: &mut Fabric) {
+    fn on_proposal_result(&mut self, answer: Applied, fabric: &mut Fabric) {
         match self.proposers.remove(&answer.ticket) {
-            Some(Proposer::Planner) => self.step_answered(),
+            Some(Proposer::Planner) => self.on_plan_result(),
             Some(Proposer::Nobody) => {}
             Some(Proposer::Hello(session)) => self.registered(session, answer.result, fabric),
             Some(Proposer::Hold(node, term)) if answer.result.is_ok() => {
-                fabric.accidents.holds += 1;
-                self.admission.note_answer(term, &crate::node::name(node));
+                fabric.safeguards.holds += 1;
+                self.admission.record_response(term, &crate::node::name(node));
             }
             Some(Proposer::Hold(..)) => {}
             Some(Proposer::Report(session)) => self.reported(session, &answer.result, fabric),
             Some(Proposer::User(request)) => {
                 let result = answer.result.ok().map(|done| done.result);
-                self.reply(Answer::Written { request, result }, fabric);
+                self.reply(UserResponse::Written { request, result }, fabric);
             }
             None => {}
         }
     }
 
-    fn was_read(&mut self, read: ReadAnswer, fabric: &mut Fabric) {
+    fn on_read_result(&mut self, read: ReadResponse, fabric: &mut Fabric) {
         let led = read.index.is_ok();
         match self.readers.remove(&read.ticket) {
             Some(Reader::Term(term)) if led => self.lead(term, fabric),
-            Some(Reader::Beat(session, sequence)) if led => self.acknowledge(session, sequence, fabric),
+            Some(Reader::Heartbeat(session, sequence)) if led => self.acknowledge(session, sequence, fabric),
             Some(Reader::User(request)) => {
-                let value = self.state().filter(|_| led).map(crate::user::value_of);
-                self.reply(Answer::Read { request, value }, fabric);
+                let value = self.state().filter(|_| led).map(crate::user::counter_value);
+                self.reply(UserResponse::Read { request, value }, fabric);
             }
-            Some(Reader::Term(_) | Reader::Beat(..)) | None => {}
+            Some(Reader::Term(_) | Reader::Heartbeat(..)) | None => {}
         }
     }
 
@@ -466,11 +491,11 @@ impl Scheduler {
     fn now_ms(&mut self, fabric: &Fabric) -> u64 {
         let run_ms = self.clock.local(fabric.now_ms);
         let logged_ms = self.state().map_or(0, State::clock_ms);
-        self.leads_by.now_ms(run_ms.saturating_add_signed(self.set_ms), run_ms, logged_ms)
+        self.leader_clock.now_ms(run_ms.saturating_add_signed(self.wall_offset_ms), run_ms, logged_ms)
     }
 
-    /// Handles a user's write or read request. A non-leader responds with `NotTaken`.
-    fn serve(&mut self, request: Request, fabric: &mut Fabric) {
+    /// Handles a user's write or read request. A non-leader responds with `Unavailable`.
+    fn serve(&mut self, request: UserRequest, fabric: &mut Fabric) {
         let now_ms = self.now_ms(fabric);
         let Some(replica) = &mut self.replica else { return };
         let ticket = match request.command {
@@ -486,11 +511,11 @@ impl Scheduler {
             }
         };
         if ticket.is_none() {
-            self.reply(Answer::NotTaken { request: request.number }, fabric);
+            self.reply(UserResponse::Unavailable { request: request.number }, fabric);
         }
     }
 
-    fn reply(&self, answer: Answer, fabric: &mut Fabric) {
-        fabric.send(self.host(), Host::User, Packet::Answer(answer));
+    fn reply(&self, answer: UserResponse, fabric: &mut Fabric) {
+        fabric.send(self.host(), Host::User, Packet::Response(answer));
     }
 }

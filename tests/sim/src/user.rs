@@ -4,27 +4,27 @@
 //! retried with the same request ID until it is acknowledged. No read may return less than the value
 //! acknowledged before the read started.
 
-use crate::check::Broken;
-use crate::fabric::{Event, Fabric, Host, Packet};
+use crate::check::InvariantViolation;
+use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::node::name;
-use dray_model::checkpoint::Origin;
+use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
 use dray_model::spec::{Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec};
-use scheduler_core::balance::Trigger;
+use scheduler_core::balance::RebalanceTrigger;
 use scheduler_core::{Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long the user waits for a response before retrying on a random scheduler.
-const PATIENCE_MS: u64 = 1_500;
+const REQUEST_TIMEOUT_MS: u64 = 1_500;
 
 /// The `maxLag` of replicated volumes. Short, so that some failovers have to wait.
 pub const MAX_LAG: Duration = Duration::from_secs(20);
 
 /// An API request from the simulated user.
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct UserRequest {
     /// Request number, echoed in the response.
     pub number: u64,
     /// The command to write, or `None` to read the counter.
@@ -33,11 +33,9 @@ pub struct Request {
 
 /// A scheduler's response to the simulated user.
 #[derive(Debug, Clone)]
-pub enum Answer {
+pub enum UserResponse {
     /// The scheduler didn't accept the request; retry later or on another scheduler.
-    NotTaken {
-        request: u64,
-    },
+    Unavailable { request: u64 },
     /// The outcome of a write.
     Written {
         request: u64,
@@ -69,14 +67,14 @@ pub struct User {
     checkpoints: Vec<CheckpointName>,
     version: u64,
     /// Powered-off nodes still to be deleted, each with a number that makes its deletion's request ID unique.
-    missed: BTreeMap<u64, u64>,
+    to_delete: BTreeMap<u64, u64>,
     /// Unanswered node deletions: the node ID by request number.
     deleting: BTreeMap<u64, u64>,
     /// Whether the user has stopped issuing random operations and only reapplies the desired state, so that
     /// the cluster can converge.
     pub quiet: bool,
     /// Whether the user has stopped changing workloads and nodes, and only writes and reads the counter.
-    pub is_satisfied: bool,
+    pub counter_only: bool,
 }
 
 impl User {
@@ -93,140 +91,146 @@ impl User {
             migrations: Vec::new(),
             checkpoints: Vec::new(),
             version: 0,
-            missed: BTreeMap::new(),
+            to_delete: BTreeMap::new(),
             deleting: BTreeMap::new(),
             quiet: false,
-            is_satisfied: false,
+            counter_only: false,
         }
     }
 
     /// Performs the user's next action and schedules the one after it.
     pub fn step(&mut self, fabric: &mut Fabric) {
-        let wait_ms = fabric.dice.range(50..500);
-        fabric.after(wait_ms, Event::User);
+        let wait_ms = fabric.rng.range(50..500);
+        fabric.after(wait_ms, SimEvent::User);
         self.write(fabric);
         self.delete(fabric);
-        if fabric.dice.chance(300) {
-            let number = self.ask(None, fabric);
+        if fabric.rng.chance(300) {
+            let number = self.send_request(None, fabric);
             self.reading.insert(number, self.acknowledged);
         }
-        if self.is_satisfied {
+        if self.counter_only {
             return;
         }
         if !self.imported {
             self.importing = self.number + 1;
             let (reference, digest) = ("app:1".into(), "sha256:a".into());
-            self.order(Op::ImportImage { node: name(1), reference, digest, size_bytes: 1 }, fabric);
-        } else if self.quiet || fabric.dice.chance(50) {
-            self.want_everything(fabric);
-        } else if fabric.dice.chance(400) {
-            let op = self.interfere(fabric);
-            self.order(op, fabric);
+            self.submit(Op::ImportImage { node: name(1), reference, digest, size_bytes: 1 }, fabric);
+        } else if self.quiet || fabric.rng.chance(50) {
+            self.apply_baseline(fabric);
+        } else if fabric.rng.chance(400) {
+            let op = self.random_op(fabric);
+            self.submit(op, fabric);
         }
     }
 
     /// Marks a powered-off node for deletion. The user assumes that it won't come back.
-    pub fn miss(&mut self, node: u64) {
-        self.missed.insert(node, self.number);
+    pub fn schedule_deletion(&mut self, node: u64) {
+        self.to_delete.insert(node, self.number);
     }
 
     /// Whether the cluster has acknowledged the node's deletion, or none is pending.
     pub fn has_deleted(&self, node: u64) -> bool {
-        !self.missed.contains_key(&node)
+        !self.to_delete.contains_key(&node)
     }
 
     /// Repeats each pending node deletion until it is acknowledged. Retries share a request ID, so a late
     /// duplicate can't delete a node that has rejoined.
     fn delete(&mut self, fabric: &mut Fabric) {
-        for (node, order) in self.missed.clone() {
+        for (node, order) in self.to_delete.clone() {
             let op = Op::DeleteNode { node: name(node), force: true };
             let request_id = Some(format!("delete-{node}-{order}"));
-            let number = self.ask(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
+            let number = self.send_request(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
             self.deleting.insert(number, node);
         }
     }
 
     /// Applies the baseline state: three `web` tasks that restart on node loss, one `db` task that waits, no
     /// paused rollouts, and no cordoned nodes.
-    fn want_everything(&mut self, fabric: &mut Fabric) {
+    fn apply_baseline(&mut self, fabric: &mut Fabric) {
         if self.quiet {
             for name in ["copy", JOB] {
-                self.order(Op::DeleteWorkload { name: workload(name), etag: None, volumes: false }, fabric);
+                self.submit(Op::DeleteWorkload { name: workload(name), etag: None, volumes: false }, fabric);
             }
         } else {
-            self.order(job(self.version), fabric);
+            self.submit(job(self.version), fabric);
         }
-        self.order(apply("web", 3, self.version, "restart"), fabric);
-        self.order(apply("db", 1, 0, "wait"), fabric);
+        self.submit(apply("web", 3, self.version, "restart"), fabric);
+        self.submit(apply("db", 1, 0, "wait"), fabric);
         for name in ["web", "db"] {
-            self.order(Op::HoldUpdate { name: workload(name), paused: false }, fabric);
+            self.submit(Op::PauseUpdate { name: workload(name), paused: false }, fabric);
         }
         for node in 1..=self.nodes {
-            self.order(Op::Uncordon { node: name(node) }, fabric);
+            self.submit(Op::Uncordon { node: name(node) }, fabric);
         }
     }
 
-    fn interfere(&mut self, fabric: &mut Fabric) -> Op {
-        let node = name(fabric.dice.range(1..self.nodes + 1));
-        match fabric.dice.range(0..20) {
+    fn random_op(&mut self, fabric: &mut Fabric) -> Op {
+        let node = name(fabric.rng.range(1..self.nodes + 1));
+        match fabric.rng.range(0..20) {
             0 => Op::Drain { node },
             1 => Op::Uncordon { node },
             2 => {
-                let replicas = u32::try_from(fabric.dice.range(0..5)).unwrap_or(1);
+                let replicas = u32::try_from(fabric.rng.range(0..5)).unwrap_or(1);
                 Op::ScaleWorkload { name: workload("web"), replicas, etag: None }
             }
             3 => {
                 self.version += 1;
-                let loss = fabric.dice.pick(&["restart", "restore"]).unwrap_or("restart");
+                let loss = fabric.rng.pick(&["restart", "restore"]).unwrap_or("restart");
                 apply("web", 3, self.version, loss)
             }
-            4 if fabric.dice.chance(300) => {
+            4 if fabric.rng.chance(300) => {
                 Op::DeleteWorkload { name: workload("web"), etag: None, volumes: false }
             }
             6 | 7 => {
-                let replicas = u32::from(fabric.dice.chance(750));
-                apply("db", replicas, 0, if fabric.dice.chance(700) { "restart" } else { "wait" })
+                let replicas = u32::from(fabric.rng.chance(750));
+                apply("db", replicas, 0, if fabric.rng.chance(700) { "restart" } else { "wait" })
             }
             5 => {
-                let id = fabric.dice.pick(&self.migrations).unwrap_or(MigrationId(1));
+                let id = fabric.rng.pick(&self.migrations).unwrap_or(MigrationId(1));
                 Op::AbortMigration { id, failure: "cancelled by the user".into() }
             }
             13 => {
-                let (task, reason) = (some_task(fabric.dice.range(0..4)), "rebalance".into());
+                let (task, reason) = (some_task(fabric.rng.range(0..4)), "rebalance".into());
                 let chosen = vec![scheduler_core::command::PlannedMigration { task, target: node, reason }];
-                Op::Rebalance { trigger: Trigger::User(1), chosen }
+                Op::Rebalance { trigger: RebalanceTrigger::User(1), chosen }
             }
             14..18 => self.checkpoint(fabric),
-            18 if fabric.dice.chance(500) => {
-                Op::HoldUpdate { name: workload("web"), paused: fabric.dice.chance(500) }
+            18 if fabric.rng.chance(500) => {
+                Op::PauseUpdate { name: workload("web"), paused: fabric.rng.chance(500) }
             }
-            19 if fabric.dice.chance(200) => Op::RestartWorkload { name: workload(JOB), etag: None },
+            19 if fabric.rng.chance(200) => Op::RestartWorkload { name: workload(JOB), etag: None },
             18 => Op::UndoWorkload { name: workload("web"), to: None, etag: None },
             _ => {
-                let target = Some(node).filter(|_| fabric.dice.chance(700));
-                move_some(fabric, target)
+                let target = Some(node).filter(|_| fabric.rng.chance(700));
+                random_migration(fabric, target)
             }
         }
     }
 
     /// Returns a random checkpoint operation: create, delete or restore.
     fn checkpoint(&mut self, fabric: &mut Fabric) -> Op {
-        let known = fabric.dice.pick(&self.checkpoints).filter(|_| fabric.dice.chance(600));
+        let known = fabric.rng.pick(&self.checkpoints).filter(|_| fabric.rng.chance(600));
         let Some(name) = known else {
-            let base = fabric.dice.pick(&self.checkpoints).filter(|_| fabric.dice.chance(400));
-            let (task, leave_running) = (some_task(fabric.dice.range(0..4)), fabric.dice.chance(700));
-            return Op::CreateCheckpoint { task, name: None, leave_running, base, origin: Origin::User };
+            let base = fabric.rng.pick(&self.checkpoints).filter(|_| fabric.rng.chance(400));
+            let (task, leave_running) = (some_task(fabric.rng.range(0..4)), fabric.rng.chance(700));
+            return Op::CreateCheckpoint {
+                task,
+                name: None,
+                leave_running,
+                base,
+                origin: CheckpointOrigin::User,
+            };
         };
-        if fabric.dice.chance(300) {
+        if fabric.rng.chance(300) {
             return Op::DeleteCheckpoint { name };
         }
-        let as_workload = fabric.dice.chance(200).then(|| workload("copy"));
+        let as_workload = fabric.rng.chance(200).then(|| workload("copy"));
         Op::RestoreCheckpoint { name, as_workload }
     }
 
     /// Retries the pending counter increment if it has timed out, or starts the next one.
     fn write(&mut self, fabric: &mut Fabric) {
-        let waits = self.writing.is_some_and(|(_, sent_ms)| fabric.now_ms - sent_ms < PATIENCE_MS);
+        let waits = self.writing.is_some_and(|(_, sent_ms)| fabric.now_ms - sent_ms < REQUEST_TIMEOUT_MS);
         if waits {
             return;
         }
@@ -236,38 +240,42 @@ impl User {
         let name = workload("ledger");
         let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")), etag: None };
         let command = Command { now_ms: 0, request_id: Some(format!("ledger-{count}")), op, by: None };
-        let number = self.ask(Some(command), fabric);
+        let number = self.send_request(Some(command), fabric);
         self.writing = Some((number, fabric.now_ms));
     }
 
     /// Sends an operation once, without retries. Any outcome is acceptable.
-    fn order(&mut self, op: Op, fabric: &mut Fabric) {
+    fn submit(&mut self, op: Op, fabric: &mut Fabric) {
         let request_id = Some(format!("order-{}", self.number));
-        self.ask(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
+        self.send_request(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
     }
 
-    fn ask(&mut self, command: Option<Command>, fabric: &mut Fabric) -> u64 {
+    fn send_request(&mut self, command: Option<Command>, fabric: &mut Fabric) -> u64 {
         self.number += 1;
-        let to = Host::Scheduler(fabric.dice.range(1..4));
-        let request = Request { number: self.number, command };
+        let to = Host::Scheduler(fabric.rng.range(1..4));
+        let request = UserRequest { number: self.number, command };
         fabric.send(Host::User, to, Packet::Request(Box::new(request)));
         self.number
     }
 
     /// Handles a scheduler's response. Fails if a read misses an acknowledged write.
-    pub fn hear(&mut self, answer: Answer, fabric: &mut Fabric) -> Result<(), Broken> {
+    pub fn on_response(
+        &mut self,
+        answer: UserResponse,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
         match answer {
-            Answer::NotTaken { request } => self.forget(request, fabric),
-            Answer::Written { request, result } => match result {
-                Some(Ok(reply)) => self.granted(request, &reply),
+            UserResponse::Unavailable { request } => self.forget(request, fabric),
+            UserResponse::Written { request, result } => match result {
+                Some(Ok(reply)) => self.on_success(request, &reply),
                 Some(Err(_)) | None => self.forget(request, fabric),
             },
-            Answer::Read { request, value } => {
+            UserResponse::Read { request, value } => {
                 let floor = self.reading.remove(&request);
                 if let (Some(floor), Some(value)) = (floor, value)
                     && value < floor
                 {
-                    return Err(Broken::WriteLost { acknowledged: floor, read: value });
+                    return Err(InvariantViolation::WriteLost { acknowledged: floor, read: value });
                 }
             }
         }
@@ -280,17 +288,17 @@ impl User {
         if let Some((number, sent_ms)) = &mut self.writing
             && *number == request
         {
-            *sent_ms = fabric.now_ms.saturating_sub(PATIENCE_MS);
+            *sent_ms = fabric.now_ms.saturating_sub(REQUEST_TIMEOUT_MS);
         }
     }
 
-    fn granted(&mut self, request: u64, reply: &Reply) {
+    fn on_success(&mut self, request: u64, reply: &Reply) {
         if self.writing.is_some_and(|(number, _)| number == request) {
             self.acknowledged += 1;
             self.writing = None;
         }
         if let Some(node) = self.deleting.remove(&request) {
-            self.missed.remove(&node);
+            self.to_delete.remove(&node);
             self.deleting.retain(|_, other| *other != node);
         }
         self.imported |= request == self.importing;
@@ -304,17 +312,17 @@ impl User {
 }
 
 /// Returns a request to migrate one task, or several as a migration group, with random parameters.
-fn move_some(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
-    let members = if fabric.dice.chance(350) { fabric.dice.range(2..4) } else { 1 };
-    let first = fabric.dice.range(0..4);
+fn random_migration(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
+    let members = if fabric.rng.chance(350) { fabric.rng.range(2..4) } else { 1 };
+    let first = fabric.rng.range(0..4);
     let mode =
         [None, Some(MigrationMode::PreCopy), Some(MigrationMode::StopCopy), Some(MigrationMode::PostCopy)];
     let overrides = MigrationOverrides {
-        mode: fabric.dice.pick(&mode).flatten(),
+        mode: fabric.rng.pick(&mode).flatten(),
         // Sometimes shorter than the time to send a single page.
-        downtime_budget: Some(Duration::from_millis(fabric.dice.range(20..200))),
-        timeout: Some(Duration::from_millis(fabric.dice.range(1_000..15_000))),
-        on_timeout: fabric.dice.pick(&[OnTimeout::Cancel, OnTimeout::Force, OnTimeout::PostCopy]),
+        downtime_budget: Some(Duration::from_millis(fabric.rng.range(20..200))),
+        timeout: Some(Duration::from_millis(fabric.rng.range(1_000..15_000))),
+        on_timeout: fabric.rng.pick(&[OnTimeout::Cancel, OnTimeout::Force, OnTimeout::PostCopy]),
         ..MigrationOverrides::default()
     };
     Op::CreateMigration {
@@ -333,8 +341,9 @@ fn some_task(number: u64) -> TaskId {
 }
 
 /// Reads the user's counter from the replicated state.
-pub fn value_of(state: &State) -> u64 {
-    let label = state.workload(&workload("ledger")).and_then(|ledger| ledger.labels.get("count").cloned());
+pub fn counter_value(state: &State) -> u64 {
+    let label =
+        state.workload(&workload("ledger")).and_then(|persisted| persisted.labels.get("count").cloned());
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
@@ -368,7 +377,7 @@ fn job(version: u64) -> Op {
     spec.update = Default::default();
     spec.job =
         Some(JobPolicy { completions: 3, parallelism: 2, active_deadline: None, ttl_after_finished: None });
-    let spec = Box::new(spec.completed());
+    let spec = Box::new(spec.with_defaults());
     Op::ApplyWorkload { name: workload(JOB), labels: Labels::new(), spec, etag: None }
 }
 

@@ -1,24 +1,26 @@
 //! The simulated cluster and its main event loop.
 
-use crate::accidents::{self, AccidentCounts, Accidents};
-use crate::check::{Broken, Checker, restless};
-use crate::dice::Dice;
-use crate::fabric::{Event, Fabric, Host, Packet, Weather};
-use crate::faults::{Ambush, Climate, ambush, befall, plot, spring, strike};
-use crate::node::{self, Clock, Node, name};
-use crate::points::{Strikes, Trap};
+use crate::check::{InvariantChecker, InvariantViolation, unconverged};
+use crate::fabric::{Fabric, FaultRates, Host, Packet, SimEvent};
+use crate::failpoints::{Injection, InjectionCounts};
+use crate::faults::{
+    FaultProfile, PhaseFault, apply_injection, inject, inject_random, scenario, trigger_phase_faults,
+};
+use crate::node::{self, DriftingClock, Node, name};
+use crate::operator_errors::{self, OperatorErrors, SafeguardCounts};
+use crate::rng::SimRng;
 use crate::scheduler::{self, Scheduler};
 use crate::user::{JOB, User};
 use dray_model::ids::InstanceId;
-use scheduler_core::liveness::Timing;
-use scheduler_core::plan::Config;
-use scheduler_core::{Level, State};
+use scheduler_core::liveness::HeartbeatTiming;
+use scheduler_core::plan::PlannerConfig;
+use scheduler_core::{ClusterVersion, State};
 use std::collections::BTreeMap;
 
 /// Duration of the fault injection phase.
-const STORM_MS: u64 = 60_000;
+const FAULT_PHASE_MS: u64 = 60_000;
 /// Time allowed for the cluster to converge after the faults stop.
-const REST_MS: u64 = 150_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 150_000;
 
 /// A simulated cluster with its network, user, faults and invariant checker.
 pub struct World {
@@ -30,18 +32,18 @@ pub struct World {
     /// Nodes by ID.
     pub nodes: BTreeMap<u64, Node>,
     pub user: User,
-    pub climate: Climate,
+    pub fault_profile: FaultProfile,
     /// Faults that wait for a migration to enter a given phase.
-    pub ambushes: Vec<Ambush>,
+    pub phase_faults: Vec<PhaseFault>,
     /// Scheduler backups, and the containers that must survive operator errors.
-    pub accidents: Accidents,
-    check: Checker,
+    pub operator_errors: OperatorErrors,
+    check: InvariantChecker,
     events: u64,
 }
 
 /// Statistics of one simulation run, or the sum of several.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Figures {
+pub struct RunStats {
     /// Number of events processed.
     pub events: u64,
     /// Virtual time elapsed, in milliseconds.
@@ -67,20 +69,20 @@ pub struct Figures {
     /// Number of failovers to a volume replica.
     pub failovers: u64,
     /// Number of times idle volumes were migrated to another node.
-    pub volume_moves: u64,
+    pub volume_migrations: u64,
     /// Number of freezes that hit a transient blocker and had to be undone.
     pub refrozen: u64,
     /// How often operator errors triggered each safeguard.
-    pub accidents: AccidentCounts,
+    pub safeguards: SafeguardCounts,
     /// How often each fault action was injected at each migration failpoint.
-    pub strikes: Strikes,
+    pub injections: InjectionCounts,
 }
 
-impl Figures {
+impl RunStats {
     /// Adds the statistics of two runs.
     #[must_use]
-    pub fn plus(self, other: Figures) -> Figures {
-        Figures {
+    pub fn plus(self, other: RunStats) -> RunStats {
+        RunStats {
             events: self.events + other.events,
             ms: self.ms + other.ms,
             writes: self.writes + other.writes,
@@ -93,10 +95,10 @@ impl Figures {
             fetched: self.fetched + other.fetched,
             restored: self.restored + other.restored,
             failovers: self.failovers + other.failovers,
-            volume_moves: self.volume_moves + other.volume_moves,
+            volume_migrations: self.volume_migrations + other.volume_migrations,
             refrozen: self.refrozen + other.refrozen,
-            accidents: self.accidents.plus(other.accidents),
-            strikes: self.strikes.plus(&other.strikes),
+            safeguards: self.safeguards.plus(other.safeguards),
+            injections: self.injections.plus(&other.injections),
         }
     }
 }
@@ -105,26 +107,27 @@ impl World {
     /// Generates a random cluster and fault schedule from `seed`.
     pub fn new(seed: u64, trace: bool) -> World {
         let mut fabric = Fabric::new(seed, trace);
-        let traps = Trap::of(seed);
-        let nodes = size(&mut fabric.dice);
-        let climate = Climate::draw(&mut fabric.dice, !traps.is_empty());
-        fabric.traps.arm(traps);
-        let clock = |fabric: &mut Fabric| Clock {
-            offset_ms: 1_000_000 + fabric.dice.range(0..100_000),
-            rate: fabric.dice.range(960..1041),
+        let traps = Injection::for_seed(seed);
+        let nodes = size(&mut fabric.rng);
+        let fault_profile = FaultProfile::draw(&mut fabric.rng, !traps.is_empty());
+        fabric.injector.arm(traps);
+        let clock = |fabric: &mut Fabric| DriftingClock {
+            offset_ms: 1_000_000 + fabric.rng.range(0..100_000),
+            rate: fabric.rng.range(960..1041),
         };
-        let timing = timing(&mut fabric.dice);
-        for (at_ms, fault) in plot(&mut fabric.dice, nodes, timing.loss_ms) {
-            fabric.after(at_ms, Event::Fault(fault));
+        let timing = timing(&mut fabric.rng);
+        for (at_ms, fault) in scenario(&mut fabric.rng, nodes, timing.loss_ms) {
+            fabric.after(at_ms, SimEvent::Fault(fault));
         }
-        let moves_per_link = fabric.dice.chance(500).then_some(1);
-        let planning = Config { moves_per_link, give_up_ms: 10_000, ..Config::default() };
+        let migrations_per_link = fabric.rng.chance(500).then_some(1);
+        let planning =
+            PlannerConfig { migrations_per_link, failover_delay_ms: 10_000, ..PlannerConfig::default() };
         let scheduler = |id, fabric: &mut Fabric| {
             let clock = clock(fabric);
             let mut scheduler = Scheduler::new(id, clock, timing, planning.clone());
             // Some clusters start on the older version, and some with mixed versions.
-            if fabric.dice.chance(500) {
-                scheduler.knows = Level::FIRST;
+            if fabric.rng.chance(500) {
+                scheduler.supported_version = ClusterVersion::FIRST;
             }
             (id, scheduler)
         };
@@ -132,26 +135,26 @@ impl World {
         let nodes: BTreeMap<u64, Node> =
             (1..=nodes).map(|id| (id, Node::new(id, clock(&mut fabric)))).collect();
         let user = User::new(nodes.len() as u64);
-        let count = fabric.dice.range(0..7);
-        let ambushes = (0..count).filter_map(|_| Ambush::draw(&mut fabric.dice)).collect();
-        let check = Checker::new(planning);
+        let count = fabric.rng.range(0..7);
+        let phase_faults = (0..count).filter_map(|_| PhaseFault::draw(&mut fabric.rng)).collect();
+        let check = InvariantChecker::new(planning);
         World {
             seed,
             fabric,
             schedulers,
             nodes,
             user,
-            climate,
-            ambushes,
-            accidents: Accidents::default(),
+            fault_profile,
+            phase_faults,
+            operator_errors: OperatorErrors::default(),
             check,
             events: 0,
         }
     }
 
     /// Returns the run's statistics so far.
-    pub fn figures(&self) -> Figures {
-        Figures {
+    pub fn stats(&self) -> RunStats {
+        RunStats {
             events: self.events,
             ms: self.fabric.now_ms,
             writes: self.user.acknowledged,
@@ -164,60 +167,63 @@ impl World {
             fetched: self.check.fetched,
             restored: self.check.restored,
             failovers: self.check.replicas.failovers,
-            volume_moves: self.check.replicas.promotions,
+            volume_migrations: self.check.replicas.promotions,
             refrozen: self.fabric.refrozen,
-            accidents: self.fabric.accidents,
-            strikes: self.fabric.traps.struck,
+            safeguards: self.fabric.safeguards,
+            injections: self.fabric.injector.counts,
         }
     }
 
     /// Runs the fault injection phase, then waits for convergence. Every third seed continues with operator
     /// errors on the control plane. Fails on the first invariant violation.
-    pub fn run(&mut self) -> Result<(), Broken> {
-        self.begin();
+    pub fn run(&mut self) -> Result<(), InvariantViolation> {
+        self.start();
         self.run_until(2)?;
-        accidents::bootstrap(self, &[1, 2, 3])?;
+        operator_errors::bootstrap(self, &[1, 2, 3])?;
         for quarter in 1..=4 {
-            self.run_until(STORM_MS * quarter / 4)?;
-            self.accidents.copy_disks(&self.schedulers);
+            self.run_until(FAULT_PHASE_MS * quarter / 4)?;
+            self.operator_errors.back_up_disks(&self.schedulers);
         }
-        self.calm();
-        self.come_to_rest()?;
+        self.stop_faults();
+        self.converge()?;
         if self.seed.is_multiple_of(3) {
             // Let in-flight user requests finish first, because they could legitimately stop tasks.
-            self.user.is_satisfied = true;
+            self.user.counter_only = true;
             self.run_until(self.fabric.now_ms + 1_000)?;
-            self.come_to_rest()?;
-            accidents::run(self)?;
-            self.come_to_rest()?;
+            self.converge()?;
+            operator_errors::run(self)?;
+            self.converge()?;
         }
         Ok(())
     }
 
-    fn begin(&mut self) {
+    fn start(&mut self) {
         for id in self.schedulers.keys() {
-            self.fabric.after(1, Event::Scheduler(*id, 0, scheduler::Timer::Start));
+            self.fabric.after(1, SimEvent::Scheduler(*id, 0, scheduler::SchedulerTimer::Start));
         }
         for id in self.nodes.keys() {
-            self.fabric.after(2_500, Event::Node(*id, 0, node::Timer::Start));
+            self.fabric.after(2_500, SimEvent::Node(*id, 0, node::NodeTimer::Start));
         }
-        self.fabric.after(3_000, Event::User);
-        self.fabric.after(8_000, Event::Storm);
-        self.fabric.weather = self.climate.weather;
+        self.fabric.after(3_000, SimEvent::User);
+        self.fabric.after(8_000, SimEvent::RandomFault);
+        self.fabric.fault_rates = self.fault_profile.fault_rates;
     }
 
-    fn calm(&mut self) {
+    fn stop_faults(&mut self) {
         self.fabric.note(|| "fault injection stops".into());
-        self.fabric.weather = Weather::default();
-        self.fabric.mend();
-        self.fabric.traps.disarm();
+        self.fabric.fault_rates = FaultRates::default();
+        self.fabric.heal();
+        self.fabric.injector.disarm();
         self.user.quiet = true;
-        let older = self.schedulers.values_mut().filter(|scheduler| scheduler.knows < Level::TEST_NEXT);
+        let older = self
+            .schedulers
+            .values_mut()
+            .filter(|scheduler| scheduler.supported_version < ClusterVersion::TEST_NEXT);
         older.for_each(|scheduler| scheduler.upgrade(&mut self.fabric));
     }
 
     /// Processes events until virtual time reaches `end_ms`.
-    pub(crate) fn run_until(&mut self, end_ms: u64) -> Result<(), Broken> {
+    pub(crate) fn run_until(&mut self, end_ms: u64) -> Result<(), InvariantViolation> {
         while self.fabric.now_ms < end_ms {
             self.step()?;
         }
@@ -225,17 +231,21 @@ impl World {
     }
 
     /// Runs until the cluster has reached its desired state and acknowledged one more write. Fails after
-    /// `REST_MS`.
-    fn come_to_rest(&mut self) -> Result<(), Broken> {
-        let (end_ms, written) = (self.fabric.now_ms + REST_MS, self.user.acknowledged);
+    /// `CONVERGENCE_TIMEOUT_MS`.
+    fn converge(&mut self) -> Result<(), InvariantViolation> {
+        let (end_ms, written) = (self.fabric.now_ms + CONVERGENCE_TIMEOUT_MS, self.user.acknowledged);
         loop {
             self.run_until(self.fabric.now_ms + 500)?;
-            let what = restless(&self.schedulers, &self.nodes);
+            let what = unconverged(&self.schedulers, &self.nodes);
             match what {
                 None if self.user.acknowledged > written => return Ok(()),
-                Some(what) if self.fabric.now_ms > end_ms => return Err(Broken::Restless { what }),
+                Some(what) if self.fabric.now_ms > end_ms => {
+                    return Err(InvariantViolation::NotConverged { what });
+                }
                 None if self.fabric.now_ms > end_ms => {
-                    return Err(Broken::Restless { what: "no write was acknowledged".into() });
+                    return Err(InvariantViolation::NotConverged {
+                        what: "no write was acknowledged".into(),
+                    });
                 }
                 Some(_) | None => {}
             }
@@ -243,53 +253,53 @@ impl World {
     }
 
     /// Processes one event, then checks all invariants.
-    fn step(&mut self) -> Result<(), Broken> {
+    fn step(&mut self) -> Result<(), InvariantViolation> {
         let from_ms = self.fabric.now_ms;
         let Some(event) = self.fabric.advance() else { return Ok(()) };
         self.events += 1;
-        self.check.pass(&mut self.nodes, from_ms, self.fabric.now_ms)?;
-        self.happen(event)?;
-        for sprung in self.fabric.traps.take_sprung() {
-            spring(self, sprung);
+        self.check.advance(&mut self.nodes, from_ms, self.fabric.now_ms)?;
+        self.handle_event(event)?;
+        for fired in self.fabric.injector.take_fired() {
+            apply_injection(self, fired);
         }
-        if self.accidents.has_begun() {
+        if self.operator_errors.has_started() {
             // Skip the other checks: they trust the newest log, which operator errors may invalidate.
-            return self.accidents.check(&self.nodes);
+            return self.operator_errors.check(&self.nodes);
         }
         for start in self.fabric.take_starts() {
-            self.check.started(&start, &self.schedulers)?;
+            self.check.check_start(&start, &self.schedulers)?;
         }
-        self.check.decided(&self.schedulers, &self.nodes, self.fabric.now_ms)?;
+        self.check.check_state(&self.schedulers, &self.nodes, self.fabric.now_ms)?;
         let entered = self.check.take_entered();
         if !entered.is_empty() {
-            ambush(self, &entered);
+            trigger_phase_faults(self, &entered);
         }
         Ok(())
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Broken> {
+    fn handle_event(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
         let fabric = &mut self.fabric;
         match event {
-            Event::Arrives { from, to, packet } => return self.arrive(from, to, packet),
-            Event::Scheduler(id, process, timer) => {
+            SimEvent::Arrives { from, to, packet } => return self.deliver(from, to, packet),
+            SimEvent::Scheduler(id, process, timer) => {
                 if let Some(scheduler) = self.schedulers.get_mut(&id).filter(|s| s.process == process) {
-                    return scheduler.on(timer, self.seed, fabric);
+                    return scheduler.on_timer(timer, self.seed, fabric);
                 }
             }
-            Event::Node(id, process, timer) => {
+            SimEvent::Node(id, process, timer) => {
                 if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process == process) {
-                    node.on(timer, fabric);
+                    node.on_timer(timer, fabric);
                 }
             }
-            Event::User => {
+            SimEvent::User => {
                 self.user.step(fabric);
                 self.finish_work();
-                self.switch_on();
-                self.raise_level();
+                self.power_on_deleted_nodes();
+                self.raise_cluster_version();
             }
-            Event::Storm | Event::Fault(_) if self.user.quiet => {}
-            Event::Storm => strike(self),
-            Event::Fault(fault) => befall(self, fault),
+            SimEvent::RandomFault | SimEvent::Fault(_) if self.user.quiet => {}
+            SimEvent::RandomFault => inject_random(self),
+            SimEvent::Fault(fault) => inject(self, fault),
         }
         Ok(())
     }
@@ -299,8 +309,8 @@ impl World {
         for node in self.nodes.values_mut() {
             let works = |id: &&InstanceId| id.task.workload.as_str() == JOB;
             let Some(id) = node.kernel.containers.keys().find(works).cloned() else { continue };
-            if self.fabric.dice.chance(100) {
-                node.fall(&id, &mut self.fabric);
+            if self.fabric.rng.chance(100) {
+                node.exit_container(&id, &mut self.fabric);
             }
         }
     }
@@ -311,27 +321,30 @@ impl World {
     }
 
     /// Powers deleted nodes back on, but only after their deletion has finished or been reverted.
-    fn switch_on(&mut self) {
+    fn power_on_deleted_nodes(&mut self) {
         let Some(state) = self.latest() else { return };
         let done = |id: u64| !state.node(&name(id)).is_some_and(|node| node.deleting);
         let back =
             self.nodes.values().filter(|node| node.off && self.user.has_deleted(node.id) && done(node.id));
         for id in back.map(|node| node.id).collect::<Vec<_>>() {
             if let Some(node) = self.nodes.get_mut(&id) {
-                node.switch_on(&mut self.fabric);
+                node.power_on(&mut self.fabric);
             }
         }
     }
 
     /// Has the leader raise the cluster version once all schedulers are running and support the next one.
-    fn raise_level(&mut self) {
-        let knows = |s: &Scheduler| s.state().is_some_and(|state| state.level() < s.knows);
+    fn raise_cluster_version(&mut self) {
+        let knows =
+            |s: &Scheduler| s.state().is_some_and(|state| state.cluster_version() < s.supported_version);
         if self.schedulers.values().all(knows) {
-            self.schedulers.values_mut().for_each(|scheduler| scheduler.raise_level(&mut self.fabric));
+            self.schedulers
+                .values_mut()
+                .for_each(|scheduler| scheduler.raise_cluster_version(&mut self.fabric));
         }
     }
 
-    fn arrive(&mut self, from: Host, to: Host, packet: Packet) -> Result<(), Broken> {
+    fn deliver(&mut self, from: Host, to: Host, packet: Packet) -> Result<(), InvariantViolation> {
         let fabric = &mut self.fabric;
         if !fabric.arrives(from, to, &packet) {
             return Ok(());
@@ -344,12 +357,12 @@ impl World {
             }
             (Host::Node(id), packet) => {
                 if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) {
-                    node.take_in(from, packet, fabric);
+                    node.on_packet(from, packet, fabric);
                 }
             }
-            (Host::User, Packet::Answer(answer)) => {
-                let heard = self.user.hear(answer, fabric);
-                return if self.accidents.may_lose_writes() { Ok(()) } else { heard };
+            (Host::User, Packet::Response(answer)) => {
+                let heard = self.user.on_response(answer, fabric);
+                return if self.operator_errors.may_lose_writes() { Ok(()) } else { heard };
             }
             (Host::User, _) => {}
         }
@@ -359,18 +372,18 @@ impl World {
 
 /// Draws the number of nodes. Usually 2 to 4, so that faults hit the same few nodes; occasionally more than
 /// the number of witnesses, or hundreds.
-fn size(dice: &mut Dice) -> u64 {
-    match dice.range(0..2_000) {
-        0 => dice.range(100..301),
-        1..=20 => dice.range(16..41),
-        _ => dice.range(2..5),
+fn size(rng: &mut SimRng) -> u64 {
+    match rng.range(0..2_000) {
+        0 => rng.range(100..301),
+        1..=20 => rng.range(16..41),
+        _ => rng.range(2..5),
     }
 }
 
 /// Draws the lease duration and node loss timeout. About half of the runs use the smallest allowed margin
 /// between them.
-fn timing(dice: &mut Dice) -> Timing {
-    let lease_ms = dice.range(3_000..7_000);
-    let loss_ms = lease_ms + lease_ms / 4 + 1 + dice.range(0..2) * dice.range(0..3_000);
-    Timing { heartbeat_ms: 1_000, lease_ms, loss_ms }
+fn timing(rng: &mut SimRng) -> HeartbeatTiming {
+    let lease_ms = rng.range(3_000..7_000);
+    let loss_ms = lease_ms + lease_ms / 4 + 1 + rng.range(0..2) * rng.range(0..3_000);
+    HeartbeatTiming { heartbeat_ms: 1_000, lease_ms, loss_ms }
 }

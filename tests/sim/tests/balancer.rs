@@ -2,11 +2,11 @@
 //! properties of every plan.
 
 use dray_model::balancer::BalancerMode;
-use dray_model::placement::Counted;
+use dray_model::placement::CountedResources;
 use dray_model::{NodeName, TaskId};
-use dray_sim::load::{Day, Model, NumpyRng, STEP_MS, index_of};
+use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, STEP_MS, index_of};
 use proptest::prelude::*;
-use scheduler_core::balance::{Trigger, balance};
+use scheduler_core::balance::{RebalanceTrigger, balance};
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -19,9 +19,9 @@ fn check(
     mut cores: impl FnMut(usize, usize) -> f32,
     expected: std::ops::RangeInclusive<usize>,
 ) {
-    let wants =
+    let demand =
         (0..start.len()).map(|task| (0..288).map(|step| (cores(task, step), 1 << 30)).collect()).collect();
-    let migrations = Day { wants, start, nodes, cores: 4 }.replay(BalancerMode::Auto).migrations;
+    let migrations = DayTrace { demand, start, nodes, cores: 4 }.replay(BalancerMode::Auto).migrations;
     let steps: Vec<usize> = migrations.iter().map(|(step, _)| *step).collect();
     assert!(
         expected.contains(&steps.len()) && steps.iter().all(|step| *step < 36),
@@ -29,39 +29,39 @@ fn check(
     );
 }
 
-fn in_turn(tasks: usize, nodes: usize) -> Vec<usize> {
+fn round_robin(tasks: usize, nodes: usize) -> Vec<usize> {
     (0..tasks).map(|task| task % nodes).collect()
 }
 
 #[test]
-fn nothing_migrates_where_nothing_helps() {
+fn no_migrations_without_benefit() {
     // Cases: a task that saturates any node; all nodes overloaded; idle but uneven; noise around the cost
     // curve's knee.
     check(3, vec![0, 1, 2], |task, _| if task == 0 { 3.9 } else { 0.1 }, 0..=0);
-    check(3, in_turn(16, 3), |_, _| 1.0, 0..=0);
+    check(3, round_robin(16, 3), |_, _| 1.0, 0..=0);
     check(3, vec![0; 12], |_, _| 0.05, 0..=0);
     let mut rng = NumpyRng::default();
-    check(3, in_turn(12, 3), |_, _| rng.uniform(0.4, 1.2), 0..=0);
+    check(3, round_robin(12, 3), |_, _| rng.uniform(0.4, 1.2), 0..=0);
 }
 
 #[test]
-fn busy_tasks_spread_out_and_rest() {
+fn busy_tasks_spread_and_settle() {
     check(4, vec![0; 12], |_, _| 1.0, 8..=9);
 }
 
 #[test]
-fn groups_that_peak_in_turn_are_mixed_and_rest() {
+fn alternating_peaks_are_mixed_and_settle() {
     let cores = |task: usize, step: usize| if (step / 3 + task / 4) % 2 == 1 { 1.3 } else { 0.1 };
     check(2, (0..8).map(|task| task / 4).collect(), cores, 2..=4);
 }
 
 #[test]
-fn the_generator_is_numpys() {
+fn rng_matches_numpy() {
     assert_eq!(NumpyRng::default().permutation(10), [8, 4, 7, 0, 1, 2, 5, 9, 6, 3]);
 }
 
 #[test]
-fn a_node_that_reports_absurd_usage_causes_a_bounded_number_of_migrations() {
+fn bogus_usage_causes_bounded_migrations() {
     let workloads: Vec<_> =
         (0..4).map(|node| Workload { starts: vec![node; 3], cores: 0.3, mib: 10, rule: 0 }).collect();
     let mut model = build(4, &workloads);
@@ -77,7 +77,7 @@ fn a_node_that_reports_absurd_usage_causes_a_bounded_number_of_migrations() {
 }
 
 #[test]
-fn three_busy_tasks_on_two_nodes_stay() {
+fn three_busy_tasks_on_two_nodes_do_not_migrate() {
     let workloads = [0, 0, 1].map(|node| Workload { starts: vec![node], cores: 2.0, mib: 1, rule: 0 });
     let mut model = build(2, &workloads);
     for _ in 0..48 {
@@ -87,7 +87,7 @@ fn three_busy_tasks_on_two_nodes_stay() {
 }
 
 #[test]
-fn a_task_does_not_follow_a_partner_that_is_still_pending() {
+fn affinity_does_not_follow_pending_task() {
     let workloads = [(vec![0, 0, 0], 0.0, 4), (vec![0], 2.0, 5), (vec![1, 0], 2.5, 0), (vec![2], 0.0, 1)];
     let workloads = workloads.map(|(starts, cores, rule)| Workload { starts, cores, mib: 1, rule });
     let mut model = build(4, &workloads);
@@ -116,9 +116,9 @@ fn workloads(rules: u8) -> impl Strategy<Value = Vec<Workload>> {
 
 /// Builds a cluster of nodes with four cores and 1 GiB. A task that its initial node rejects is placed by the
 /// planner or stays pending.
-fn build(nodes: usize, workloads: &[Workload]) -> Model {
-    let mut model = Model::default();
-    (0..nodes).for_each(|_| model.add_node(4_000, 1 << 30, Counted::new()));
+fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
+    let mut model = ClusterModel::default();
+    (0..nodes).for_each(|_| model.add_node(4_000, 1 << 30, CountedResources::new()));
     for (index, workload) in workloads.iter().enumerate() {
         let template = match workload.rule {
             1 => json!({"affinity": {"awayFrom": ["w00000"]}}),
@@ -140,7 +140,7 @@ fn build(nodes: usize, workloads: &[Workload]) -> Model {
     model
 }
 
-fn step(model: &mut Model, workloads: &[Workload]) {
+fn step(model: &mut ClusterModel, workloads: &[Workload]) {
     model.run_for(STEP_MS, |task| {
         let workload = &workloads[index_of(task.workload.as_str())];
         (workload.cores, workload.mib << 20)
@@ -148,7 +148,7 @@ fn step(model: &mut Model, workloads: &[Workload]) {
 }
 
 /// Whether running `task` on `node` violates a required node affinity or anti-affinity rule.
-fn breaks_a_rule(model: &Model, workloads: &[Workload], task: &TaskId, node: &NodeName) -> bool {
+fn violates_constraint(model: &ClusterModel, workloads: &[Workload], task: &TaskId, node: &NodeName) -> bool {
     let (own, rule) = (index_of(task.workload.as_str()), |index: usize| workloads[index].rule);
     let others = model
         .state
@@ -163,13 +163,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn every_migration_for_load_lowers_the_cost(nodes in 2..6usize, workloads in workloads(6)) {
+    fn load_migrations_lower_cost(nodes in 2..6usize, workloads in workloads(6)) {
         let mut model = build(nodes, &workloads);
         for _ in 0..6 {
             step(&mut model, &workloads);
             let measured = model.loads();
             let mut loads = measured.nodes.clone();
-            for planned in balance(&model.state, &measured, model.now_ms, Trigger::Automatic).migrations {
+            for planned in balance(&model.state, &measured, model.now_ms, RebalanceTrigger::Automatic).migrations {
                 let source = model.state.task(&planned.task).and_then(|task| task.node.clone()).expect("the task is placed on a node");
                 let (demand, from, to) = (&measured.task(&planned.task).expect("the task has usage metrics").demand, loads[&source], loads[&planned.target]);
                 let (left, joined) = (from.without(demand), to.with(demand));
@@ -185,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn a_fixed_load_comes_to_rest_and_no_migration_breaks_a_rule(nodes in 2..6usize, workloads in workloads(6), consolidates: bool) {
+    fn constant_load_settles_within_constraints(nodes in 2..6usize, workloads in workloads(6), consolidates: bool) {
         let mut model = build(nodes, &workloads);
         let mode = consolidates.then_some(BalancerMode::Consolidate);
         model.apply(scheduler_core::Op::ConfigureBalancer { mode, eagerness: None, quiet_hours: None }).expect("valid settings");
@@ -193,9 +193,9 @@ proptest! {
             step(&mut model, &workloads);
             for migration in model.balance() {
                 prop_assert!(nth < 192, "still migrating after 16 hours: {}: {}", migration.task, migration.reason);
-                prop_assert!(!breaks_a_rule(&model, &workloads, &migration.task, &migration.target), "{migration:?}");
+                prop_assert!(!violates_constraint(&model, &workloads, &migration.task, &migration.target), "{migration:?}");
                 let target = model.state.node(&migration.target).expect("the target node exists");
-                prop_assert!(model.state.used(&target.name).fits(target.about.room()));
+                prop_assert!(model.state.used(&target.name).fits(target.info.allocatable()));
             }
             model.settle();
         }

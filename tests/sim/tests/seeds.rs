@@ -1,37 +1,37 @@
 //! Runs the simulation for 220 seeds (or `DRAY_SEEDS`, such as 10000), and for every seed that has ever
 //! failed.
 
-use dray_sim::points::{Strike, Trap};
-use dray_sim::{Figures, Sweep, run, sweep};
+use dray_sim::failpoints::{FaultAction, Injection};
+use dray_sim::{RunStats, Sweep, run, sweep};
 use std::ops::Range;
 
 const DEFAULT_SEEDS: u64 = 220;
 /// Maximum number of seed batches to run until the required failpoints are covered.
-const MORE: u64 = 3;
+const BATCHES_MAX: u64 = 3;
 
 /// Seeds that failed in the past, one per line, each with a description of the bug.
 const REGRESSIONS: &str = include_str!("../regressions");
 
 /// No seed violates an invariant, and the seeds together reach the expected coverage.
 #[test]
-fn seeds() {
+fn seeds_keep_invariants() {
     let seeds = std::env::var("DRAY_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
-    let mut total = unbroken(1..seeds + 1);
+    let mut total = run_seeds(1..seeds + 1);
     if seeds < DEFAULT_SEEDS {
         return;
     }
-    eventful(&total);
+    assert_coverage(&total);
     // Which failpoints the migrations reach is random, so more seeds are sometimes needed.
-    for block in 1..MORE {
-        if unstruck(&total).is_none() {
+    for block in 1..BATCHES_MAX {
+        if uncovered_injection(&total).is_none() {
             break;
         }
-        total = total.plus(unbroken(block * seeds + 1..(block + 1) * seeds + 1));
+        total = total.plus(run_seeds(block * seeds + 1..(block + 1) * seeds + 1));
     }
-    assert_eq!(unstruck(&total), None, "\n{}", total.strikes);
+    assert_eq!(uncovered_injection(&total), None, "\n{}", total.injections);
 }
 
-fn unbroken(seeds: Range<u64>) -> Figures {
+fn run_seeds(seeds: Range<u64>) -> RunStats {
     let Sweep { total, failures } = sweep(seeds.clone(), false, |failure| println!("{failure}"));
     assert!(failures.is_empty(), "{} of the seeds {seeds:?} violated an invariant", failures.len());
     total
@@ -39,23 +39,23 @@ fn unbroken(seeds: Range<u64>) -> Figures {
 
 /// Asserts that the runs exercised enough migrations, restores and failovers. Passing without them would
 /// prove nothing.
-fn eventful(total: &Figures) {
+fn assert_coverage(total: &RunStats) {
     assert!(total.committed > 100 && total.aborted > 300 && total.writes > 6_000, "{total:?}");
     assert!(total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8, "{total:?}");
     assert!(total.restored > 40 && total.balanced > 10, "{total:?}");
-    let accidents = total.accidents;
+    let accidents = total.safeguards;
     assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
-    assert!(total.failovers > 0 && total.volume_moves > 0, "{total:?}");
+    assert!(total.failovers > 0 && total.volume_migrations > 0, "{total:?}");
 }
 
 /// Returns an uncovered injection: a failpoint at which the step never failed, or no agent was killed.
-fn unstruck(total: &Figures) -> Option<Trap> {
-    let missing = total.strikes.missing();
-    missing.into_iter().find(|trap| matches!(trap.strike, Strike::Fail | Strike::Kill))
+fn uncovered_injection(total: &RunStats) -> Option<Injection> {
+    let missing = total.injections.missing();
+    missing.into_iter().find(|trap| matches!(trap.action, FaultAction::Fail | FaultAction::Kill))
 }
 
 #[test]
-fn seeds_that_failed_once() {
+fn regression_seeds_pass() {
     let lines = REGRESSIONS.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let seeds = lines.filter_map(|line| line.split_whitespace().next()?.parse().ok());
     for seed in seeds {
@@ -67,7 +67,7 @@ fn seeds_that_failed_once() {
 
 /// The same seed produces the same run, down to the last event.
 #[test]
-fn a_run_follows_from_its_seed() {
-    let figures = || run(7, false).map(|figures| (figures.events, figures.ms, figures.writes));
-    assert_eq!(figures().ok(), figures().ok());
+fn runs_are_deterministic() {
+    let stats = || run(7, false).map(|stats| (stats.events, stats.ms, stats.writes));
+    assert_eq!(stats().ok(), stats().ok());
 }

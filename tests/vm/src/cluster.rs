@@ -2,9 +2,9 @@
 //! `docs/install.md`.
 
 use crate::guest::Guest;
-use crate::machine::{Kernel, Machine, Place, Size};
+use crate::machine::{Kernel, Machine, VmPaths, VmSpec};
 use crate::payload::MOUNT;
-use crate::wire;
+use crate::switch;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use dray_e2e::view::{List, Migration, Node, Task};
 use dray_e2e::wait;
@@ -14,9 +14,9 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Timeout for operations that take seconds on real hardware.
-pub const PATIENT: Duration = Duration::from_secs(600);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for operations that are instant on real hardware.
-pub const SOON: Duration = Duration::from_secs(150);
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Relaxed scheduler timing. Emulated VMs on shared CPUs are many times slower, and must not be declared lost
 /// because of that.
@@ -24,22 +24,22 @@ const TIMING: &str = "[timing]\ntick_ms = 250\nheartbeat_ms = 2000\nlease_ms = 2
 
 /// The cluster's VMs and its certificate authority.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct VmCluster {
     /// The VMs, ordered by number.
     pub machines: Vec<Machine>,
     clusterctl: std::path::PathBuf,
-    authority: std::path::PathBuf,
+    ca_dir: std::path::PathBuf,
 }
 
-impl Cluster {
+impl VmCluster {
     /// Boots the VMs, without installing Dray.
-    pub fn boot(place: &Place, clusterctl: &Path, size: Size) -> Result<Cluster> {
+    pub fn boot(paths: &VmPaths, clusterctl: &Path, size: VmSpec) -> Result<VmCluster> {
         let machines: Vec<Machine> =
-            (1..=size.machines).map(|number| Machine::new(number, size, place)).collect::<Result<_>>()?;
-        wire::connect(&machines.iter().map(Machine::socket).collect::<Vec<_>>())?;
-        let authority = place.run.join("authority");
-        let mut cluster = Cluster { machines, clusterctl: clusterctl.to_owned(), authority };
-        cluster.machines.iter_mut().try_for_each(|machine| machine.switch_on(Kernel::Stable))?;
+            (1..=size.machines).map(|number| Machine::new(number, size, paths)).collect::<Result<_>>()?;
+        switch::connect(&machines.iter().map(Machine::socket).collect::<Vec<_>>())?;
+        let ca_dir = paths.run.join("authority");
+        let mut cluster = VmCluster { machines, clusterctl: clusterctl.to_owned(), ca_dir };
+        cluster.machines.iter_mut().try_for_each(|machine| machine.power_on(Kernel::Stable))?;
         cluster.machines.iter().try_for_each(Machine::await_boot)?;
         Ok(cluster)
     }
@@ -58,7 +58,7 @@ impl Cluster {
     /// Powers on any VMs that a failed step left off, and waits until all nodes are ready.
     pub fn ensure_on(&mut self) -> Result<()> {
         for machine in self.machines.iter_mut().filter(|machine| !machine.is_on()) {
-            machine.switch_on(machine.kernel())?;
+            machine.power_on(machine.kernel())?;
             machine.await_boot()?;
         }
         self.await_nodes(self.machines.len())
@@ -66,8 +66,8 @@ impl Cluster {
 
     /// Returns the host CPU time that all VMs have used.
     #[must_use]
-    pub fn processor_time(&self) -> Duration {
-        self.machines.iter().map(Machine::processor_time).sum()
+    pub fn cpu_time(&self) -> Duration {
+        self.machines.iter().map(Machine::cpu_time).sum()
     }
 
     /// Sets each VM's hostname and address, and mounts the payload disk.
@@ -77,18 +77,20 @@ impl Cluster {
 
     /// Installs Dray on all VMs in parallel, and bootstraps the cluster.
     pub fn install(&self) -> Result<()> {
-        self.on_this_machine(&["init"])?;
+        self.run_on_host(&["init"])?;
         std::thread::scope(|scope| {
             let installing: Vec<_> =
                 self.machines.iter().map(|machine| scope.spawn(|| self.install_on(machine))).collect();
-            installing.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("install thread panicked"))?)
+            installing
+                .into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("install thread panicked"))?)
         })?;
         // The last scheduler may still be starting.
         self.machines[0]
             .guest()
             .run(
                 "until clusterctl cluster bootstrap; do sleep 1; done; clusterctl balancer --mode off",
-                PATIENT,
+                LONG_TIMEOUT,
             )
             .map(drop)
     }
@@ -97,13 +99,13 @@ impl Cluster {
         let guest = machine.guest();
         let Machine { name, address, .. } = machine;
         let number = &name[name.len() - 1..];
-        self.on_this_machine(&["certificate", "--scheduler", number, "--address", address])?;
-        self.on_this_machine(&["certificate", "--node", name, "--address", address])?;
+        self.run_on_host(&["certificate", "--scheduler", number, "--address", address])?;
+        self.run_on_host(&["certificate", "--node", name, "--address", address])?;
         prepare(machine)?;
         for (role, holder) in [("scheduler", number), ("node", name)] {
             let secrets_key = (role == "scheduler").then_some("secrets.key");
             for file in ["ca.pem", "cert.pem", "key.pem"].into_iter().chain(secrets_key) {
-                let content = std::fs::read(self.authority.join(role).join(holder).join(file))?;
+                let content = std::fs::read(self.ca_dir.join(role).join(holder).join(file))?;
                 guest.put(&format!("/etc/dray/{role}/{file}"), &content)?;
             }
         }
@@ -116,23 +118,23 @@ impl Cluster {
         );
         let agent =
             format!("s/\"node-1\"/\"{name}\"/; s/192\\.0\\.2\\.11/{address}/; s/192\\.0\\.2\\./10.99.0./g");
-        guest.run(&adapt("scheduler.toml", &scheduler), SOON)?;
-        guest.run(&format!("cat >>/etc/dray/scheduler.toml <<'END'\n{TIMING}END"), SOON)?;
-        guest.run(&adapt("node-agent.toml", &agent), SOON)?;
+        guest.run(&adapt("scheduler.toml", &scheduler), SHORT_TIMEOUT)?;
+        guest.run(&format!("cat >>/etc/dray/scheduler.toml <<'END'\n{TIMING}END"), SHORT_TIMEOUT)?;
+        guest.run(&adapt("node-agent.toml", &agent), SHORT_TIMEOUT)?;
         // The only deviation from a production install: enable failpoints in the agents.
-        let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", SWITCHES);
+        let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", FAILPOINTS_DIR);
         guest.put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
-        guest.run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin"), PATIENT)?;
+        guest.run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin"), LONG_TIMEOUT)?;
         Ok(())
     }
 
     /// Runs `clusterctl cluster ...` on the host, as an administrator would.
-    fn on_this_machine(&self, arguments: &[&str]) -> Result<()> {
+    fn run_on_host(&self, arguments: &[&str]) -> Result<()> {
         let output = Command::new(&self.clusterctl)
             .arg("cluster")
             .args(arguments)
             .arg("--dir")
-            .arg(&self.authority)
+            .arg(&self.ca_dir)
             .output()
             .context("failed to run clusterctl")?;
         ensure!(output.status.success(), "clusterctl: {}", String::from_utf8_lossy(&output.stderr));
@@ -141,14 +143,15 @@ impl Cluster {
 
     /// Runs `clusterctl` in the first powered-on VM, and returns its output.
     pub fn ctl(&self, arguments: &str) -> Result<String> {
-        let machine = self.machines.iter().find(|machine| machine.is_on()).context("all machines are powered off")?;
-        machine.guest().run(&format!("clusterctl {arguments}"), PATIENT)
+        let machine =
+            self.machines.iter().find(|machine| machine.is_on()).context("all machines are powered off")?;
+        machine.guest().run(&format!("clusterctl {arguments}"), LONG_TIMEOUT)
     }
 
     fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
         let text = self.ctl(&format!("get {kind} -o json"))?;
-        let list: List<T> =
-            serde_json::from_str(&text).with_context(|| format!("failed to parse clusterctl output {text:?}"))?;
+        let list: List<T> = serde_json::from_str(&text)
+            .with_context(|| format!("failed to parse clusterctl output {text:?}"))?;
         Ok(list.items)
     }
 
@@ -170,7 +173,7 @@ impl Cluster {
 
     /// Waits until `count` nodes are ready.
     pub fn await_nodes(&self, count: usize) -> Result<()> {
-        wait::settled(&format!("{count} nodes to be ready"), PATIENT, || {
+        wait::until_ok(&format!("{count} nodes to be ready"), LONG_TIMEOUT, || {
             let nodes: Vec<Node> = self.list("nodes")?;
             let ready = nodes.iter().filter(|node| node.liveness == "ready").count();
             ensure!(ready == count, "{ready} nodes are ready");
@@ -180,7 +183,7 @@ impl Cluster {
 
     /// Waits until a task is running on `node`, or on any node if `node` is `None`.
     pub fn await_running(&self, task: &str, node: Option<&str>) -> Result<Task> {
-        wait::until(&format!("{task} to run on {}", node.unwrap_or("any node")), PATIENT, || {
+        wait::until(&format!("{task} to run on {}", node.unwrap_or("any node")), LONG_TIMEOUT, || {
             let task = self.task(task)?;
             if task.phase == "running" && node.is_none_or(|node| node == task.node) {
                 return Ok(Some(task));
@@ -201,8 +204,9 @@ impl Cluster {
         let on = self.machines.iter().filter(|machine| machine.is_on());
         let journal = |machine: &Machine| {
             let script = "journalctl -o cat -n 40 -u dray-scheduler -u dray-node-agent; systemctl --failed --no-legend";
-            let said = machine.guest().try_run(script, SOON).map_or_else(|e| format!("{e:#}"), |a| a.text);
-            format!("--- {}\n{said}", machine.name)
+            let output =
+                machine.guest().try_run(script, SHORT_TIMEOUT).map_or_else(|e| format!("{e:#}"), |a| a.text);
+            format!("--- {}\n{output}", machine.name)
         };
         on.map(journal).collect::<Vec<_>>().join("\n")
     }
@@ -225,8 +229,8 @@ fn prepare(machine: &Machine) -> Result<()> {
          mount {MOUNT}\n\
          cp -a {MOUNT}/criu /opt/dray/criu\n"
     );
-    machine.guest().run(&script, PATIENT).map(drop)
+    machine.guest().run(&script, LONG_TIMEOUT).map(drop)
 }
 
 /// Directory of the agents' failpoint files. It doesn't survive a power failure.
-pub(crate) const SWITCHES: &str = "/run/failpoints";
+pub(crate) const FAILPOINTS_DIR: &str = "/run/failpoints";

@@ -3,45 +3,47 @@
 use crate::guest::Guest;
 use crate::payload::MOUNT;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::client::{Counting, Job, Tally};
+use dray_e2e::client::{ClientStats, CounterClient, CounterConfig};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 /// Time after which the client stops by itself.
-const LIMIT: Duration = Duration::from_secs(1800);
-const STOP: &str = "/run/counter.stop";
-const TALLY: &str = "/run/counter.json";
+const CLIENT_TIME_LIMIT: Duration = Duration::from_secs(1800);
+const STOP_FILE: &str = "/run/counter.stop";
+const STATS_FILE: &str = "/run/counter.json";
 /// File that the client creates after its first reply.
-const BEGAN: &str = "/run/counter.began";
+const STARTED_FILE: &str = "/run/counter.began";
 
 /// A counter client running in a VM.
 #[derive(Debug)]
-pub struct Counter {
+pub struct GuestCounter {
     guest: Guest,
 }
 
-impl Counter {
+impl GuestCounter {
     /// Starts the client and waits for its first reply.
-    pub fn start(guest: Guest, address: SocketAddr) -> Result<Counter> {
+    pub fn start(guest: Guest, address: SocketAddr) -> Result<GuestCounter> {
         let script = format!(
-            "rm -f {STOP} {TALLY} {BEGAN}\n\
+            "rm -f {STOP_FILE} {STATS_FILE} {STARTED_FILE}\n\
              systemd-run -q --collect --unit=counter \
-             {MOUNT}/bin/dray-vm count {address} --stop {STOP} --tally {TALLY}\n\
-             until [ -e {BEGAN} ]; do systemctl is-active -q counter || exit 1; sleep 0.2; done"
+             {MOUNT}/bin/dray-vm count {address} --stop {STOP_FILE} --tally {STATS_FILE}\n\
+             until [ -e {STARTED_FILE} ]; do systemctl is-active -q counter || exit 1; sleep 0.2; done"
         );
         guest.run(&script, Duration::from_secs(120)).context("failed to start the counter client")?;
-        Ok(Counter { guest })
+        Ok(GuestCounter { guest })
     }
 
     /// Stops the client and returns its statistics. Fails if any reply was wrong, late or missing, or if the
     /// connection broke.
-    pub fn stop(self) -> Result<Tally> {
-        let script =
-            format!("touch {STOP}; while systemctl is-active -q counter; do sleep 0.2; done; cat {TALLY}");
-        let text = self.guest.run(&script, Duration::from_secs(120)).context("failed to stop the counter client")?;
-        let tally: Tally =
-            serde_json::from_str(&text).with_context(|| format!("failed to parse the counter client's output {text:?}"))?;
+    pub fn stop(self) -> Result<ClientStats> {
+        let script = format!(
+            "touch {STOP_FILE}; while systemctl is-active -q counter; do sleep 0.2; done; cat {STATS_FILE}"
+        );
+        let text =
+            self.guest.run(&script, Duration::from_secs(120)).context("failed to stop the counter client")?;
+        let tally: ClientStats = serde_json::from_str(&text)
+            .with_context(|| format!("failed to parse the counter client's output {text:?}"))?;
         ensure!(tally.errors.is_empty(), "counter client saw errors: {}", tally.errors.join("; "));
         Ok(tally)
     }
@@ -50,13 +52,14 @@ impl Counter {
 /// The in-VM side of the client: increments the counter until the file `stop` exists, then writes its
 /// statistics to the file `tally`.
 pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
-    let job = Job { netns: None, address, key: "counter".into(), limit: LIMIT };
-    let counting = Counting::start(job)?;
+    let job = CounterConfig { netns: None, address, key: "counter".into(), limit: CLIENT_TIME_LIMIT };
+    let counting = CounterClient::start(job)?;
     std::fs::write(tally.with_extension("began"), "").context("failed to create the start marker file")?;
-    while !counting.ended() && !stop.exists() {
+    while !counting.is_finished() && !stop.exists() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let fresh = tally.with_extension("new");
-    std::fs::write(&fresh, serde_json::to_vec(&counting.stop())?).context("failed to write the client statistics")?;
+    std::fs::write(&fresh, serde_json::to_vec(&counting.stop())?)
+        .context("failed to write the client statistics")?;
     std::fs::rename(&fresh, tally).context("failed to rename the client statistics file")
 }

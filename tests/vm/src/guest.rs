@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// The next unique ID for `guest-sync`.
-static CONVERSATIONS: AtomicU32 = AtomicU32::new(1);
+static NEXT_SYNC_ID: AtomicU32 = AtomicU32::new(1);
 
 /// Interval at which a running command's status is polled.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for one guest agent response. The VM is emulated and may still be booting.
-const ANSWER: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle for running commands in one VM.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ pub struct Guest {
 
 /// The result of a command run in a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct CommandOutput {
     /// Whether the command exited with status zero.
     pub succeeded: bool,
     /// The command's combined stdout and stderr.
@@ -51,26 +51,26 @@ impl Guest {
 
     /// Runs a shell script and returns its output. Fails if the script fails or runs longer than `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<String> {
-        let answer = self.try_run(script, limit)?;
-        ensure!(answer.succeeded, "{}: `{script}` failed:\n{}", self.name, answer.text);
-        Ok(answer.text)
+        let output = self.try_run(script, limit)?;
+        ensure!(output.succeeded, "{}: `{script}` failed:\n{}", self.name, output.text);
+        Ok(output.text)
     }
 
     /// Runs a shell script and returns its output whatever the exit status. Fails if it runs longer than
     /// `limit` or the VM doesn't respond.
-    pub fn try_run(&self, script: &str, limit: Duration) -> Result<Answer> {
+    pub fn try_run(&self, script: &str, limit: Duration) -> Result<CommandOutput> {
         self.execute(script, &[], limit).with_context(|| format!("{}: `{script}`", self.name))
     }
 
     /// Writes a file in the VM that only root can read.
     pub fn put(&self, path: &str, content: &[u8]) -> Result<()> {
         let script = format!("umask 077 && mkdir -p \"$(dirname {path})\" && cat >{path}");
-        let answer = self.execute(&script, content, Duration::from_secs(60))?;
-        ensure!(answer.succeeded, "{}: failed to write {path}: {}", self.name, answer.text);
+        let output = self.execute(&script, content, Duration::from_secs(60))?;
+        ensure!(output.succeeded, "{}: failed to write {path}: {}", self.name, output.text);
         Ok(())
     }
 
-    fn execute(&self, script: &str, input: &[u8], limit: Duration) -> Result<Answer> {
+    fn execute(&self, script: &str, input: &[u8], limit: Duration) -> Result<CommandOutput> {
         let deadline = Instant::now() + limit;
         let mut session = Session::open(&self.socket)?;
         let command = json!({
@@ -86,12 +86,12 @@ impl Guest {
             if status["exited"] == true {
                 let text = BASE64.decode(status["out-data"].as_str().unwrap_or_default())?;
                 let text = String::from_utf8_lossy(&text).into_owned();
-                return Ok(Answer { succeeded: status["exitcode"] == 0, text });
+                return Ok(CommandOutput { succeeded: status["exitcode"] == 0, text });
             }
             if Instant::now() > deadline {
                 bail!("command timed out after {} s", limit.as_secs());
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -106,11 +106,11 @@ impl Session {
     /// Connects, and discards any stale responses from an interrupted session.
     fn open(socket: &Path) -> Result<Session> {
         let stream = UnixStream::connect(socket).context("failed to connect to the guest agent")?;
-        stream.set_read_timeout(Some(ANSWER))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let lines = BufReader::new(stream.try_clone()?);
         let mut session = Session { stream, lines };
         // Use a fresh ID, because an earlier session's response may still arrive.
-        let id = CONVERSATIONS.fetch_add(1, Ordering::Relaxed);
+        let id = NEXT_SYNC_ID.fetch_add(1, Ordering::Relaxed);
         session.send("guest-sync", &json!({ "id": id }))?;
         while session.receive()?["return"] != id {}
         Ok(session)
@@ -118,10 +118,10 @@ impl Session {
 
     fn call(&mut self, command: &str, arguments: &Value) -> Result<Value> {
         self.send(command, arguments)?;
-        let mut answer = self.receive()?;
-        match answer.get("error") {
+        let mut response = self.receive()?;
+        match response.get("error") {
             Some(error) => Err(anyhow!("{command}: {error}")),
-            None => Ok(answer["return"].take()),
+            None => Ok(response["return"].take()),
         }
     }
 
@@ -132,8 +132,10 @@ impl Session {
 
     fn receive(&mut self) -> Result<Value> {
         let mut line = String::new();
-        let length = self.lines.read_line(&mut line).context("failed to read a response from the guest agent")?;
+        let length =
+            self.lines.read_line(&mut line).context("failed to read a response from the guest agent")?;
         ensure!(length > 0, "the guest agent's socket was closed");
-        serde_json::from_str(&line).with_context(|| format!("invalid response from the guest agent: {line:?}"))
+        serde_json::from_str(&line)
+            .with_context(|| format!("invalid response from the guest agent: {line:?}"))
     }
 }

@@ -16,4 +16,4 @@ pub mod guest;
 pub mod machine;
 pub mod payload;
 pub mod steps;
-pub mod wire;
+pub mod switch;

@@ -2,18 +2,18 @@
 //! the test switch, and never outlives this process.
 
 use crate::guest::Guest;
-use crate::wire::Socket;
+use crate::switch::NicSockets;
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// Boot timeout. One VM boots in 40 s, but three at once on a busy host can take ten minutes.
-pub const BOOT: Duration = Duration::from_secs(900);
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// QEMU's `-icount` setting: the VM's clock counts instructions (2^1 ns each) and follows host time only
 /// while idle. The VM is slow, but its timers don't expire just because the host deschedules it for seconds.
-const CLOCK: &str = "shift=1,sleep=on";
+const ICOUNT: &str = "shift=1,sleep=on";
 
 /// A kernel that the VM image can boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,14 +35,15 @@ impl Kernel {
     /// Returns the kernel release as `uname -r` prints it. Fails if the VM images aren't built.
     pub fn version(self, images: &Path) -> Result<String> {
         let file = images.join(self.dir()).join("version");
-        let text = std::fs::read_to_string(&file).with_context(|| format!("failed to read {}", file.display()))?;
+        let text =
+            std::fs::read_to_string(&file).with_context(|| format!("failed to read {}", file.display()))?;
         Ok(text.trim().to_owned())
     }
 }
 
 /// Host paths of the VMs' images and runtime files.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct VmPaths {
     /// Output directory of `tests/vm/image/build.sh`.
     pub images: PathBuf,
     /// The read-only disk image with the files to install.
@@ -59,31 +60,31 @@ pub struct Machine {
     /// The VM's IP address on the test network.
     pub address: String,
     number: u8,
-    size: Size,
-    place: Place,
+    size: VmSpec,
+    paths: VmPaths,
     kernel: Kernel,
     qemu: Option<Child>,
     /// CPU time used by this VM's earlier QEMU processes.
-    used: Duration,
+    past_cpu_time: Duration,
 }
 
 impl Machine {
     /// Creates a powered-off VM with a fresh disk. `number` must be between 1 and 9.
-    pub fn new(number: u8, size: Size, place: &Place) -> Result<Machine> {
+    pub fn new(number: u8, size: VmSpec, paths: &VmPaths) -> Result<Machine> {
         let (name, address) = (format!("machine-{number}"), format!("10.99.0.{number}"));
         let machine = Machine {
             name,
             address,
             number,
             size,
-            place: place.clone(),
+            paths: paths.clone(),
             kernel: Kernel::Stable,
             qemu: None,
-            used: Duration::ZERO,
+            past_cpu_time: Duration::ZERO,
         };
-        let made = Command::new(place.images.join("qemu-img"))
+        let made = Command::new(paths.images.join("qemu-img"))
             .args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"])
-            .arg(place.images.join("base.img"))
+            .arg(paths.images.join("base.img"))
             .arg(machine.file("disk"))
             .status()
             .context("failed to run qemu-img")?;
@@ -93,8 +94,8 @@ impl Machine {
 
     /// Returns the sockets that connect the VM's NIC to the switch.
     #[must_use]
-    pub fn socket(&self) -> Socket {
-        Socket::of(&self.place.run, &self.name)
+    pub fn socket(&self) -> NicSockets {
+        NicSockets::of(&self.paths.run, &self.name)
     }
 
     /// Returns a handle for running commands in the VM.
@@ -104,7 +105,7 @@ impl Machine {
     }
 
     /// Starts QEMU with `kernel`, first powering the VM off if it is running.
-    pub fn switch_on(&mut self, kernel: Kernel) -> Result<()> {
+    pub fn power_on(&mut self, kernel: Kernel) -> Result<()> {
         self.cut_power();
         self.kernel = kernel;
         for left in [self.file("agent"), self.socket().machine] {
@@ -115,7 +116,7 @@ impl Machine {
         // QEMU must die with this process. The parent-death signal is tied to the spawning thread, which is
         // the main thread.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(self.place.images.join("qemu"));
+        command.args(["--pdeathsig", "KILL"]).arg(self.paths.images.join("qemu"));
         command.args(self.arguments(kernel));
         command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console);
         self.qemu = Some(command.spawn().context("failed to start QEMU")?);
@@ -124,8 +125,10 @@ impl Machine {
 
     /// Waits until the VM has booted. On timeout, the error includes the last console lines.
     pub fn await_boot(&self) -> Result<()> {
-        let ready = self.guest().await_ready(BOOT);
-        ready.with_context(|| format!("{} failed to boot; last console lines:\n{}", self.name, self.console_end()))
+        let ready = self.guest().await_ready(BOOT_TIMEOUT);
+        ready.with_context(|| {
+            format!("{} failed to boot; last console lines:\n{}", self.name, self.console_tail())
+        })
     }
 
     /// Returns whether the VM is powered on.
@@ -137,8 +140,9 @@ impl Machine {
     /// Returns the host CPU time that the VM has used. Unlike wall time, it doesn't depend on other load on
     /// the host.
     #[must_use]
-    pub fn processor_time(&self) -> Duration {
-        self.used + self.qemu.as_ref().and_then(|qemu| used_by(qemu.id())).unwrap_or_default()
+    pub fn cpu_time(&self) -> Duration {
+        self.past_cpu_time
+            + self.qemu.as_ref().and_then(|qemu| process_cpu_time(qemu.id())).unwrap_or_default()
     }
 
     /// Returns the kernel that the VM was last booted with.
@@ -149,7 +153,7 @@ impl Machine {
 
     /// Simulates a power failure by killing QEMU. Data that the guest kernel hasn't written to disk is lost.
     pub fn cut_power(&mut self) {
-        self.used = self.processor_time();
+        self.past_cpu_time = self.cpu_time();
         if let Some(mut qemu) = self.qemu.take() {
             // QEMU may already have exited.
             let _ended = qemu.kill();
@@ -159,7 +163,7 @@ impl Machine {
 
     fn arguments(&self, kernel: Kernel) -> Vec<String> {
         let show = |path: PathBuf| path.display().to_string();
-        let boot = self.place.images.join(kernel.dir());
+        let boot = self.paths.images.join(kernel.dir());
         let socket = self.socket();
         let card = format!(
             "dgram,id=wire,local.type=unix,local.path={},remote.type=unix,remote.path={}",
@@ -170,7 +174,7 @@ impl Machine {
         let kernel_image = show(boot.join("vmlinuz"));
         let initrd = show(boot.join("initrd"));
         let disk = format!("file={},if=virtio,cache=writeback", self.file("disk").display());
-        let payload = format!("file={},if=virtio,format=raw,readonly=on", self.place.payload.display());
+        let payload = format!("file={},if=virtio,format=raw,readonly=on", self.paths.payload.display());
         let mac = format!("virtio-net-pci,netdev=wire,romfile=,mac=52:54:00:00:00:{:02x}", self.number);
         let agent = format!("socket,id=agent,server=on,wait=off,path={}", self.file("agent").display());
         // Disable the kernel's timer check, which fails if the host deschedules the vCPU. If the kernel
@@ -178,9 +182,9 @@ impl Machine {
         let line = "console=ttyS0 root=/dev/vda rw quiet loglevel=4 mitigations=off net.ifnames=0 \
                     systemd.show_status=no no_timer_check panic=1";
         [
-            &["-nodefaults", "-no-user-config", "-machine", "q35", "-cpu", self.size.processor, "-smp", "1"]
+            &["-nodefaults", "-no-user-config", "-machine", "q35", "-cpu", self.size.cpu_model, "-smp", "1"]
                 [..],
-            &["-accel", "tcg,thread=single,tb-size=256", "-icount", CLOCK],
+            &["-accel", "tcg,thread=single,tb-size=256", "-icount", ICOUNT],
             &["-m", &memory, "-display", "none"],
             &["-monitor", "none", "-serial", "stdio", "-append", line],
             &["-kernel", &kernel_image, "-initrd", &initrd, "-drive", &disk, "-drive", &payload],
@@ -194,7 +198,7 @@ impl Machine {
         .collect()
     }
 
-    fn console_end(&self) -> String {
+    fn console_tail(&self) -> String {
         let text = std::fs::read(self.file("console")).unwrap_or_default();
         let text = String::from_utf8_lossy(&text).into_owned();
         let lines: Vec<&str> = text.lines().collect();
@@ -202,12 +206,12 @@ impl Machine {
     }
 
     fn file(&self, kind: &str) -> PathBuf {
-        self.place.run.join(format!("{}.{kind}", self.name))
+        self.paths.run.join(format!("{}.{kind}", self.name))
     }
 }
 
 /// Returns the user plus system CPU time of all threads of a process.
-fn used_by(pid: u32) -> Option<Duration> {
+fn process_cpu_time(pid: u32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Field 3 is the first after the parenthesized name. utime and stime are fields 14 and 15, in 10 ms
     // ticks.
@@ -224,13 +228,13 @@ impl Drop for Machine {
 
 /// The number of VMs and their hardware.
 #[derive(Debug, Clone, Copy)]
-pub struct Size {
+pub struct VmSpec {
     /// Number of VMs.
     pub machines: u8,
     /// Memory of each VM.
     pub memory_mib: u32,
     /// The CPU model that QEMU emulates.
-    pub processor: &'static str,
+    pub cpu_model: &'static str,
 }
 
 #[cfg(test)]
@@ -238,10 +242,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_own_processor_time_grows() {
-        let used = || used_by(std::process::id()).unwrap();
+    fn process_cpu_time_increases() {
+        let used = || process_cpu_time(std::process::id()).unwrap();
         let before = used();
         while used() < before + Duration::from_millis(30) {}
-        assert_eq!(used_by(u32::MAX), None);
+        assert_eq!(process_cpu_time(u32::MAX), None);
     }
 }

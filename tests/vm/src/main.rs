@@ -3,11 +3,11 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use dray_vm::cluster::Cluster;
+use dray_vm::cluster::VmCluster;
 use dray_vm::counter;
-use dray_vm::machine::{Place, Size};
-use dray_vm::payload::{self, Contents, Test};
-use dray_vm::steps::{self, Lab, Step, kernel};
+use dray_vm::machine::{VmPaths, VmSpec};
+use dray_vm::payload::{self, PayloadContents, TestBinary};
+use dray_vm::steps::{self, TestStep, VmTestEnv, kernel};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -59,16 +59,16 @@ enum Tier {
 }
 
 impl Tier {
-    fn size(self) -> Size {
+    fn size(self) -> VmSpec {
         match self {
             // This VM runs an entire cluster.
-            Tier::Kernel => Size { machines: 1, memory_mib: 3072, processor: "max" },
+            Tier::Kernel => VmSpec { machines: 1, memory_mib: 3072, cpu_model: "max" },
             // With the "max" CPU model, a boot takes 57 s of CPU time instead of 38 s.
-            Tier::Cluster => Size { machines: 3, memory_mib: 1024, processor: "Nehalem,+xsave" },
+            Tier::Cluster => VmSpec { machines: 3, memory_mib: 1024, cpu_model: "Nehalem,+xsave" },
         }
     }
 
-    fn steps(self) -> &'static [Step] {
+    fn steps(self) -> &'static [TestStep] {
         match self {
             Tier::Kernel => &kernel::STEPS,
             Tier::Cluster => &steps::STEPS,
@@ -76,7 +76,7 @@ impl Tier {
     }
 
     /// Returns the number of initial steps that always run, because all other steps depend on them.
-    fn vital(self) -> usize {
+    fn setup_steps(self) -> usize {
         match self {
             Tier::Kernel => 2,
             Tier::Cluster => 4,
@@ -93,31 +93,34 @@ fn main() -> Result<()> {
 
 /// Runs a tier's steps. A failed step doesn't prevent the later ones from running.
 fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> Result<()> {
-    let began = Instant::now();
-    let dir = tempfile::Builder::new().prefix("dray-vm-").tempdir().context("failed to create a temporary directory")?;
+    let started = Instant::now();
+    let dir = tempfile::Builder::new()
+        .prefix("dray-vm-")
+        .tempdir()
+        .context("failed to create a temporary directory")?;
     let mut lab = prepare(tier.size(), repository, tests, dir.path())?;
     let machines = lab.cluster.machines.len();
-    println!("vm: {machines} machines are up ({})", took(began.elapsed(), lab.cluster.processor_time()));
+    println!("vm: {machines} machines are up ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     let (mut passed, mut failed) = (0, 0);
     for (number, step) in tier.steps().iter().enumerate() {
         let wanted = only.is_empty() || only.iter().any(|word| step.name.contains(word));
-        match number < tier.vital() || wanted {
-            true if take(&mut lab, step) => passed += 1,
+        match number < tier.setup_steps() || wanted {
+            true if run_step(&mut lab, step) => passed += 1,
             true => failed += 1,
             false => {}
         }
     }
-    println!("vm: total ({})", took(began.elapsed(), lab.cluster.processor_time()));
+    println!("vm: total ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     println!("vm: {passed} passed, {failed} failed");
     ensure!(failed == 0, "{failed} steps failed");
     Ok(())
 }
 
 /// Runs one step, prints its result, and returns whether it passed.
-fn take(lab: &mut Lab, step: &Step) -> bool {
-    let (began, used) = (Instant::now(), lab.cluster.processor_time());
+fn run_step(lab: &mut VmTestEnv, step: &TestStep) -> bool {
+    let (started, used) = (Instant::now(), lab.cluster.cpu_time());
     let result = (step.run)(lab);
-    let took = took(began.elapsed(), lab.cluster.processor_time().saturating_sub(used));
+    let took = format_times(started.elapsed(), lab.cluster.cpu_time().saturating_sub(used));
     match &result {
         Ok(seen) => println!("vm: ok      {} ({took}): {seen}", step.name),
         Err(error) => {
@@ -128,28 +131,29 @@ fn take(lab: &mut Lab, step: &Step) -> bool {
 }
 
 /// Formats wall time and CPU time. On a busy host, only the CPU time is meaningful.
-fn took(time: Duration, used: Duration) -> String {
+fn format_times(time: Duration, used: Duration) -> String {
     format!("{:.0} s, {:.0} s of CPU", time.as_secs_f32(), used.as_secs_f32())
 }
 
-fn prepare(size: Size, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<Lab> {
+fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<VmTestEnv> {
     let own = std::env::current_exe().context("failed to find the current executable")?;
     let programs = own.parent().context("path of the current executable has no parent directory")?.to_owned();
     let tests = tests.map_or_else(|| Ok(Vec::new()), built_tests)?;
     let images = repository.join("target/vm");
-    let place = Place { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
-    let contents = Contents {
+    let paths = VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
+    let contents = PayloadContents {
         repository: repository.to_owned(),
-        programs: programs.clone(),
+        binaries_dir: programs.clone(),
         criu: "/opt/dray/criu".into(),
         tests: tests.clone(),
     };
-    payload::make(&contents, &place.payload)?;
-    let cluster = Cluster::boot(&place, &programs.join("clusterctl"), size)?;
-    Ok(Lab { cluster, tests, images, repository: repository.to_owned() })
+    payload::build(&contents, &paths.payload)?;
+    let cluster = VmCluster::boot(&paths, &programs.join("clusterctl"), size)?;
+    Ok(VmTestEnv { cluster, tests, images, repository: repository.to_owned() })
 }
 
-fn built_tests(messages: &Path) -> Result<Vec<Test>> {
-    let text = std::fs::read_to_string(messages).with_context(|| format!("failed to read {}", messages.display()))?;
+fn built_tests(messages: &Path) -> Result<Vec<TestBinary>> {
+    let text = std::fs::read_to_string(messages)
+        .with_context(|| format!("failed to read {}", messages.display()))?;
     payload::tests_in(&text)
 }

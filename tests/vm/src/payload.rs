@@ -20,26 +20,26 @@ const IMAGE_BYTES: u64 = 1 << 30;
 
 /// The sources of the payload disk's files.
 #[derive(Debug, Clone)]
-pub struct Contents {
+pub struct PayloadContents {
     /// Root directory of the repository.
     pub repository: PathBuf,
     /// Directory with the built binaries.
-    pub programs: PathBuf,
+    pub binaries_dir: PathBuf,
     /// A working CRIU installation with its libraries. The VMs have no internet access to download one.
     pub criu: PathBuf,
     /// The test binaries to run in a VM.
-    pub tests: Vec<Test>,
+    pub tests: Vec<TestBinary>,
 }
 
 /// A test binary built by cargo.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Test {
+pub struct TestBinary {
     /// Package directory and target name, such as `runtime-migrate`.
     pub name: String,
     /// Path of the binary on the host.
     pub path: PathBuf,
     /// Whether this is a helper that tests start from exactly this path, rather than a test itself.
-    pub is_program: bool,
+    pub is_helper: bool,
 }
 
 /// One line of cargo's `--message-format=json` output.
@@ -62,7 +62,7 @@ struct Profile {
 }
 
 /// Extracts the test binaries from cargo's JSON messages.
-pub fn tests_in(messages: &str) -> Result<Vec<Test>> {
+pub fn tests_in(messages: &str) -> Result<Vec<TestBinary>> {
     let mut tests = Vec::new();
     for line in messages.lines() {
         let message: Message = serde_json::from_str(line).context("failed to parse a cargo JSON message")?;
@@ -75,24 +75,25 @@ pub fn tests_in(messages: &str) -> Result<Vec<Test>> {
         {
             let package = manifest.parent().and_then(Path::file_name).unwrap_or_default();
             let name = format!("{}-{}", package.to_string_lossy(), target.name);
-            tests.push(Test { name, path, is_program: profile.is_none_or(|profile| !profile.test) });
+            tests.push(TestBinary { name, path, is_helper: profile.is_none_or(|profile| !profile.test) });
         }
     }
     Ok(tests)
 }
 
 /// Builds the payload disk image at `image`.
-pub fn make(contents: &Contents, image: &Path) -> Result<()> {
-    let tree = tempfile::tempdir_in(image.parent().unwrap_or(Path::new("/"))).context("failed to create a temporary directory")?;
+pub fn build(contents: &PayloadContents, image: &Path) -> Result<()> {
+    let tree = tempfile::tempdir_in(image.parent().unwrap_or(Path::new("/")))
+        .context("failed to create a temporary directory")?;
     let at = |path: &str| tree.path().join(path);
     for dir in ["bin", "tests"] {
         fs::create_dir(at(dir))?;
     }
     for program in INSTALLED.into_iter().chain(["dray-vm"]) {
-        copy_program(&contents.programs.join(program), &at("bin").join(program))?;
+        copy_stripped(&contents.binaries_dir.join(program), &at("bin").join(program))?;
     }
     for test in &contents.tests {
-        copy_program(&test.path, &at("tests").join(&test.name))?;
+        copy_stripped(&test.path, &at("tests").join(&test.name))?;
     }
     for file in FILES {
         copy_tree(&contents.repository.join(file), &at(file))?;
@@ -104,7 +105,7 @@ pub fn make(contents: &Contents, image: &Path) -> Result<()> {
 }
 
 /// Copies a binary without its symbols and debug info, which make up most of its size.
-fn copy_program(from: &Path, to: &Path) -> Result<()> {
+fn copy_stripped(from: &Path, to: &Path) -> Result<()> {
     ensure!(from.exists(), "{} is missing: `make test-vm` builds it", from.display());
     run(Command::new("strip").arg("-o").arg(to).arg(from))
 }
@@ -124,13 +125,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_programs_are_found() {
+    fn parses_test_binaries_from_cargo_output() {
         let messages = r#"{"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"life"},"profile":{"test":true},"executable":"/t/life-1"}
 {"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"lib"},"profile":{"test":false},"executable":null}
 {"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"tool"},"profile":{"test":false},"executable":"/t/tool"}
 {"reason":"build-finished","success":true}"#;
         let found: Vec<(String, bool)> =
-            tests_in(messages).unwrap().into_iter().map(|test| (test.name, test.is_program)).collect();
+            tests_in(messages).unwrap().into_iter().map(|test| (test.name, test.is_helper)).collect();
         assert_eq!(found, [("runtime-life".to_owned(), false), ("runtime-tool".to_owned(), true)]);
         assert!(tests_in("no JSON").is_err());
     }

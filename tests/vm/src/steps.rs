@@ -1,26 +1,26 @@
 //! The three-VM cluster tests, in run order. Each step leaves the cluster in the state that the next one
 //! needs.
 
-pub mod crossing;
+pub mod cross_kernel;
 pub mod kernel;
 pub mod power;
 pub mod upgrade;
 
-use crate::cluster::{Cluster, PATIENT, SOON};
-use crate::counter::Counter;
-use crate::payload::{MOUNT, Test};
+use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
+use crate::counter::GuestCounter;
+use crate::payload::{MOUNT, TestBinary};
 use anyhow::{Context, Result, ensure};
-use dray_e2e::client::Tally;
+use dray_e2e::client::ClientStats;
 use dray_e2e::view::Migration;
 use std::net::SocketAddr;
 
 /// The environment that all test steps share.
 #[derive(Debug)]
-pub struct Lab {
+pub struct VmTestEnv {
     /// The cluster of VMs under test.
-    pub cluster: Cluster,
+    pub cluster: VmCluster,
     /// The kernel-facing test binaries to run in a VM.
-    pub tests: Vec<Test>,
+    pub tests: Vec<TestBinary>,
     /// Directory with the VM images.
     pub images: std::path::PathBuf,
     /// Root directory of the repository that everything was built in.
@@ -28,27 +28,33 @@ pub struct Lab {
 }
 
 /// One named test step.
-pub struct Step {
+pub struct TestStep {
     /// The description printed in the results.
     pub name: &'static str,
     /// Runs the step. The returned text is printed next to the name.
-    pub run: fn(&mut Lab) -> Result<String>,
+    pub run: fn(&mut VmTestEnv) -> Result<String>,
 }
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
 /// loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [Step; 11] = [
-    Step { name: kernel::KIND, run: kernel::is_another_machine },
-    Step { name: "deploy/install.sh creates a cluster of three machines", run: installs },
-    Step { name: "an image is imported and Redis runs", run: starts },
-    Step { name: "a rolling upgrade keeps a client connected", run: upgrade::upgrades },
-    Step { name: "Redis migrates back and forth under load, with soft-dirty bits", run: moves },
-    Step { name: "a container survives an agent restart", run: agent_restarts },
-    Step { name: "a drained node is empty", run: drains },
-    Step { name: "the target loses power during a migration", run: power::target_loses_it },
-    Step { name: "a task migrates between two kernels, in both directions", run: crossing::crosses_kernels },
-    Step { name: "the source loses power during two migrations", run: power::source_loses_it },
-    Step { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },
+pub const STEPS: [TestStep; 11] = [
+    TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
+    TestStep { name: "deploy/install.sh creates a cluster of three machines", run: installs },
+    TestStep { name: "an image is imported and Redis runs", run: starts_redis },
+    TestStep { name: "a rolling upgrade keeps a client connected", run: upgrade::upgrades },
+    TestStep {
+        name: "Redis migrates back and forth under load, with soft-dirty bits",
+        run: migrates_back_and_forth,
+    },
+    TestStep { name: "a container survives an agent restart", run: agent_restarts },
+    TestStep { name: "a drained node is empty", run: drains },
+    TestStep { name: "the target loses power during a migration", run: power::target_loses_power },
+    TestStep {
+        name: "a task migrates between two kernels, in both directions",
+        run: cross_kernel::migrates_across_kernels,
+    },
+    TestStep { name: "the source loses power during two migrations", run: power::source_loses_power },
+    TestStep { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },
 ];
 
 /// The task that the steps migrate.
@@ -57,16 +63,23 @@ pub(crate) const TASK: &str = "redis-0";
 /// emulated VM.
 const KEYS: u32 = 20_000;
 
-fn installs(lab: &mut Lab) -> Result<String> {
+fn installs(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.install()?;
     lab.cluster.await_nodes(3)?;
     let guest = lab.cluster.guest(2)?;
     let keys = "stat -c '%a %U' /etc/dray/*/key.pem | sort -u";
-    ensure!(guest.run(keys, SOON)? == "600 root\n", "private keys must have mode 600 and owner root, found: {}", guest.run(keys, SOON)?);
-    let user = guest.run("ps -o user= -C dray-scheduler", SOON)?;
-    ensure!(user.trim() != "root" && !user.trim().is_empty(), "scheduler must run as an unprivileged user, but runs as {user}");
+    ensure!(
+        guest.run(keys, SHORT_TIMEOUT)? == "600 root\n",
+        "private keys must have mode 600 and owner root, found: {}",
+        guest.run(keys, SHORT_TIMEOUT)?
+    );
+    let user = guest.run("ps -o user= -C dray-scheduler", SHORT_TIMEOUT)?;
+    ensure!(
+        user.trim() != "root" && !user.trim().is_empty(),
+        "scheduler must run as an unprivileged user, but runs as {user}"
+    );
     guest
-        .run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup"), PATIENT)
+        .run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup"), LONG_TIMEOUT)
         .context("failed to run install.sh a second time")?;
     lab.cluster.await_nodes(3)?;
     Ok(String::from("schedulers run unprivileged, and only root can read the keys"))
@@ -74,47 +87,51 @@ fn installs(lab: &mut Lab) -> Result<String> {
 
 /// Starts Redis with a relaxed downtime budget. An emulated VM needs seconds where real hardware needs 60 ms,
 /// so pre-copy would never meet the default budget.
-fn starts(lab: &mut Lab) -> Result<String> {
+fn starts_redis(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     cluster.ctl(&format!("image import {MOUNT}/images/redis.tar"))?;
-    let patient =
+    let relaxed_manifest =
         format!("sed 's/timeout: 1m/timeout: 10m\\n    downtimeBudget: 2s/' {MOUNT}/examples/redis.yaml");
-    cluster.guest(1)?.run(&format!("{patient} | clusterctl apply -f -"), PATIENT)?;
+    cluster.guest(1)?.run(&format!("{relaxed_manifest} | clusterctl apply -f -"), LONG_TIMEOUT)?;
     let task = cluster.await_running(TASK, None)?;
     let fill = format!("for i = 1, {KEYS} do redis.call(\"set\", i, string.rep(\"x\", 1000)) end");
     cluster.ctl(&format!("exec {TASK} -- redis-cli eval '{fill}' 0"))?;
     Ok(format!("on {} with IP {}", task.node, task.ip))
 }
 
-fn moves(lab: &mut Lab) -> Result<String> {
+fn migrates_back_and_forth(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     let task = cluster.await_running(TASK, None)?;
     let away = other_than(&task.node);
-    let counter = Counter::start(cluster.guest(number_of(third(&task.node, away)))?, service(task.ip))?;
+    let counter =
+        GuestCounter::start(cluster.guest(number_of(third(&task.node, away)))?, redis_address(task.ip))?;
     let there = cluster.migrate(TASK, away)?;
     let back = cluster.migrate(TASK, &task.node)?;
     let tally = counter.stop()?;
     for migration in [&there, &back] {
-        was_copied_before_the_freeze(migration).with_context(|| migration.name.clone())?;
+        check_precopy(migration).with_context(|| migration.name.clone())?;
     }
-    Ok(format!("{}; {}; {}", figures(&there), figures(&back), seen(&tally)))
+    Ok(format!("{}; {}; {}", migration_summary(&there), migration_summary(&back), client_summary(&tally)))
 }
 
-fn agent_restarts(lab: &mut Lab) -> Result<String> {
+fn agent_restarts(lab: &mut VmTestEnv) -> Result<String> {
     let task = lab.cluster.await_running(TASK, None)?;
     let guest = lab.cluster.guest(number_of(&task.node))?;
     let init = "pgrep -o -x redis-server";
-    let before = guest.run(init, SOON)?;
+    let before = guest.run(init, SHORT_TIMEOUT)?;
     for signal in ["TERM", "KILL"] {
-        guest.run(&format!("systemctl kill --kill-whom=main --signal={signal} dray-node-agent"), SOON)?;
-        guest.run("until systemctl is-active -q dray-node-agent; do sleep 0.5; done", SOON)?;
+        guest.run(
+            &format!("systemctl kill --kill-whom=main --signal={signal} dray-node-agent"),
+            SHORT_TIMEOUT,
+        )?;
+        guest.run("until systemctl is-active -q dray-node-agent; do sleep 0.5; done", SHORT_TIMEOUT)?;
         lab.cluster.await_running(TASK, Some(&task.node))?;
     }
-    ensure!(guest.run(init, SOON)? == before, "container did not survive the agent restart");
+    ensure!(guest.run(init, SHORT_TIMEOUT)? == before, "container did not survive the agent restart");
     Ok(String::from("the container's process survived"))
 }
 
-fn drains(lab: &mut Lab) -> Result<String> {
+fn drains(lab: &mut VmTestEnv) -> Result<String> {
     let before = lab.cluster.await_running(TASK, None)?;
     lab.cluster.ctl(&format!("drain {} --timeout 4m", before.node))?;
     let after = lab.cluster.await_running(TASK, None)?;
@@ -126,38 +143,53 @@ fn drains(lab: &mut Lab) -> Result<String> {
 
 /// Checks that a migration pre-copied most memory using soft-dirty bits, the only tracking that the older
 /// kernel supports.
-pub(crate) fn was_copied_before_the_freeze(migration: &Migration) -> Result<()> {
-    let Migration { terms, rounds, memory_bytes, frozen_bytes, .. } = migration;
-    ensure!(terms.engine == "softDirty", "expected softDirty page tracking, got {}", terms.engine);
+pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
+    let Migration { terms: params, rounds, memory_bytes, frozen_bytes, .. } = migration;
+    ensure!(params.engine == "softDirty", "expected softDirty page tracking, got {}", params.engine);
     let first = rounds.first().context("migration had no pre-copy round")?;
-    ensure!(*memory_bytes > u64::from(KEYS) * 1000, "task has only {memory_bytes} bytes of memory, less than its stored keys");
-    ensure!(frozen_bytes * 4 < first.sent_bytes, "too much data sent while frozen ({frozen_bytes} bytes); pre-copy rounds: {rounds:?}");
+    ensure!(
+        *memory_bytes > u64::from(KEYS) * 1000,
+        "task has only {memory_bytes} bytes of memory, less than its stored keys"
+    );
+    ensure!(
+        frozen_bytes * 4 < first.sent_bytes,
+        "too much data sent while frozen ({frozen_bytes} bytes); pre-copy rounds: {rounds:?}"
+    );
     Ok(())
 }
 
 /// Checks that each powered-on VM runs exactly one Redis process per occurrence in `nodes`, and no others.
-pub(crate) fn only_runs_on(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
+pub(crate) fn only_runs_on(cluster: &VmCluster, nodes: &[&str]) -> Result<()> {
     for machine in cluster.machines.iter().filter(|machine| machine.is_on()) {
         let expected = nodes.iter().filter(|node| **node == machine.name).count();
-        let found = machine.guest().run("pgrep -c -x redis-server || true", SOON)?;
-        ensure!(found.trim() == expected.to_string(), "unexpected number of Redis processes ({}) on {}", found.trim(), machine.name);
+        let found = machine.guest().run("pgrep -c -x redis-server || true", SHORT_TIMEOUT)?;
+        ensure!(
+            found.trim() == expected.to_string(),
+            "unexpected number of Redis processes ({}) on {}",
+            found.trim(),
+            machine.name
+        );
     }
     Ok(())
 }
 
 /// Summarizes a migration. Omits the freeze time, because the VMs' clocks differ by minutes.
-pub(crate) fn figures(migration: &Migration) -> String {
+pub(crate) fn migration_summary(migration: &Migration) -> String {
     let Migration { source, target, rounds, frozen_bytes, .. } = migration;
-    format!("{source} → {target} {} pre-copy rounds, {} KiB sent while frozen", rounds.len(), frozen_bytes >> 10)
+    format!(
+        "{source} → {target} {} pre-copy rounds, {} KiB sent while frozen",
+        rounds.len(),
+        frozen_bytes >> 10
+    )
 }
 
 /// Summarizes a client's statistics, measured by its own clock.
-pub(crate) fn seen(tally: &Tally) -> String {
-    let stall_ms = tally.longest_stall_us(0, u64::MAX) / 1000;
+pub(crate) fn client_summary(tally: &ClientStats) -> String {
+    let stall_ms = tally.max_latency_us(0, u64::MAX) / 1000;
     format!("{} replies over one connection, max latency {stall_ms} ms", tally.requests)
 }
 
-pub(crate) fn service(ip: std::net::Ipv4Addr) -> SocketAddr {
+pub(crate) fn redis_address(ip: std::net::Ipv4Addr) -> SocketAddr {
     (ip, 6379).into()
 }
 

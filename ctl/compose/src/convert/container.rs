@@ -1,19 +1,19 @@
 //! Converts a service's container settings: image, command, limits, privileges and health check.
 
-use super::units::{self, Unit};
-use super::{Context, Service, Step, carry, legal, mounts, objects, ports};
+use super::units::{self, Converter};
+use super::{Context, ConvertStep, Service, copy_fields, mounts, objects, ports, sanitize_name};
 use crate::node::{Node, Result};
-use crate::{Build, Variables};
+use crate::{ImageBuild, Variables};
 use std::time::Duration;
 
-pub(super) const STEPS: &[Step] = &[
+pub(super) const STEPS: &[ConvertStep] = &[
     image,
     command,
     objects::environment,
     ports::convert,
     mounts::convert,
     mounts::tmpfs,
-    objects::granted,
+    objects::secrets_and_configs,
     plain_keys,
     open_files,
     io_limits,
@@ -25,7 +25,7 @@ pub(super) const STEPS: &[Step] = &[
 
 /// Compose keys that map directly to one manifest field. If two keys map to the same field, the later one
 /// wins.
-const PLAIN_KEYS: &[(&str, &str, Unit)] = &[
+const PLAIN_KEYS: &[(&str, &str, Converter)] = &[
     ("working_dir", "workingDir", units::text),
     ("user", "user", units::text),
     ("stdin_open", "stdin", units::flag),
@@ -58,25 +58,25 @@ const PULL_POLICIES: [(&str, &str); 8] = [
 ];
 
 /// Docker's default `interval` and `timeout` for a health check.
-const HEALTH_TIME: Duration = Duration::from_secs(30);
+const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum health check start period. Docker never stops an unhealthy container, so many Compose files give a
 /// database too little time to start.
-const STARTING_MIN: Duration = Duration::from_secs(300);
+const START_PERIOD_MIN: Duration = Duration::from_secs(300);
 /// Maximum `failureThreshold` of a probe.
-const FAILURES_MAX: u64 = 100;
+const FAILURE_THRESHOLD_MAX: u64 = 100;
 
 fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let node = service.node;
-    to.set("name", node.with_text(legal(service.name)));
+    to.set("name", node.with_text(sanitize_name(service.name)));
     let image = match (node.find("image"), node.find("build")) {
         (Some(image), _) => image.with_text(image.text()?),
-        (None, Some(build)) => build.with_text(format!("{}:latest", cx.name_of(service.name))),
-        (None, None) => return Err(node.remark("either `image` or `build` is required")),
+        (None, Some(build)) => build.with_text(format!("{}:latest", cx.qualified_name(service.name))),
+        (None, None) => return Err(node.diagnostic("either `image` or `build` is required")),
     };
     to.set("image", image.clone());
     if let Some(written) = node.find("build") {
         let always = node.text_at("pull_policy")? == Some("build");
-        cx.builds.push(Build { always, ..build(written, image.text()?)? });
+        cx.builds.push(ImageBuild { always, ..build(written, image.text()?)? });
         to.set("imagePullPolicy", written.with_text("never"));
     } else if let Some(policy) = node.find("pull_policy") {
         let word =
@@ -86,19 +86,19 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     Ok(())
 }
 
-fn build(node: &Node, image: &str) -> Result<Build> {
+fn build(node: &Node, image: &str) -> Result<ImageBuild> {
     let context = build_context(node)?;
     let mut args = Variables::new();
     for (name, value) in node.entries_at("args")?.iter().filter(|(_, value)| !value.is_null()) {
         args.insert(name.clone(), value.text()?.into());
     }
-    Ok(Build {
+    Ok(ImageBuild {
         image: image.into(),
         dockerfile: node.text_at("dockerfile")?.map(|file| context.join(file)),
         inline: node.text_at("dockerfile_inline")?.map(Into::into),
         target: node.text_at("target")?.map(Into::into),
         always: false,
-        place: node.place.clone(),
+        location: node.location.clone(),
         context,
         args,
     })
@@ -107,18 +107,18 @@ fn build(node: &Node, image: &str) -> Result<Build> {
 /// Returns the build context directory. Remote (Git or URL) contexts are rejected.
 pub(super) fn build_context(build: &Node) -> Result<std::path::PathBuf> {
     match build.find("context") {
-        Some(url) if url.text()?.contains("://") || url.text()?.starts_with("git@") => {
-            Err(url.remark("not supported: remote build context; clone the repository and specify its directory"))
-        }
+        Some(url) if url.text()?.contains("://") || url.text()?.starts_with("git@") => Err(url.diagnostic(
+            "not supported: remote build context; clone the repository and specify its directory",
+        )),
         Some(context) => context.path(),
-        None => Ok(build.place.file.dir.clone()),
+        None => Ok(build.location.file.dir.clone()),
     }
 }
 
 fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut field = "args";
     if let Some(entrypoint) = service.node.find("entrypoint") {
-        let words = units::words(entrypoint)?;
+        let words = units::command_args(entrypoint)?;
         if words.concat().is_empty() {
             // An empty entrypoint disables the image's entrypoint, as does a manifest's `command`.
             service.node.required("command")?;
@@ -128,13 +128,13 @@ fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
         }
     }
     if let Some(command) = service.node.find("command") {
-        to.set(field, command.with_texts(units::words(command)?));
+        to.set(field, command.with_texts(units::command_args(command)?));
     }
     Ok(())
 }
 
 fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
-    carry(service.node, to, PLAIN_KEYS)?;
+    copy_fields(service.node, to, PLAIN_KEYS)?;
     // In Docker a limit reserves nothing. In a manifest the request defaults to the limit, so set a minimal
     // request.
     for (resource, least) in [("cpu", "1m"), ("memory", "4Mi")] {
@@ -147,14 +147,14 @@ fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
 }
 
 fn open_files(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
-    let hard: Unit = |limit| units::limit(limit.find("hard").unwrap_or(limit));
-    carry(service.node, to, &[("ulimits.nofile", "ulimits.nofile", hard)])
+    let hard: Converter = |limit| units::limit(limit.find("hard").unwrap_or(limit));
+    copy_fields(service.node, to, &[("ulimits.nofile", "ulimits.nofile", hard)])
 }
 
 /// Converts `blkio_config` rates to limits on the service's volumes. Device paths are ignored because tasks
 /// migrate between nodes.
 fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
-    let table: [(&str, &str, Unit); 4] = [
+    let table: [(&str, &str, Converter); 4] = [
         ("device_read_bps", "ioLimits.readBps", units::bytes),
         ("device_write_bps", "ioLimits.writeBps", units::bytes),
         ("device_read_iops", "ioLimits.readIops", units::limit),
@@ -163,12 +163,12 @@ fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
     for (key, field, unit) in table {
         let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else { continue };
         if to.items_at("volumes")?.is_empty() {
-            cx.report.note(first, "ignored: I/O limits apply only to volumes, and this service has none");
+            cx.report.warn(first, "ignored: I/O limits apply only to volumes, and this service has none");
             continue;
         }
-        carry(first, to, &[("rate", field, unit)])?;
+        copy_fields(first, to, &[("rate", field, unit)])?;
         for other in others {
-            cx.report.note(other, "ignored: the first rate applies to every volume of the service");
+            cx.report.warn(other, "ignored: the first rate applies to every volume of the service");
         }
     }
     Ok(())
@@ -181,11 +181,9 @@ fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
                 to.set("securityContext.noNewPrivileges", units::flag(&option.with_text(value))?)
             }
             (_, "unconfined" | "disable") => {
-                cx.report.note(option, "ignored: container confinement cannot be disabled")
+                cx.report.warn(option, "ignored: container confinement cannot be disabled")
             }
-            _ => cx
-                .report
-                .refuse(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
+            _ => cx.report.refuse(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
         }
     }
     Ok(())
@@ -214,7 +212,7 @@ fn sysctls(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Result 
     for (name, value) in service.node.entries_at("sysctls")? {
         let only_tunes = ["net.core.", "net.ipv4.tcp_", "net.ipv6.", "net.ipv4.ip_unprivileged_port_start"];
         match only_tunes.iter().any(|start| name.starts_with(start)) {
-            true => cx.report.note(value, "ignored: sysctls cannot be set per task"),
+            true => cx.report.warn(value, "ignored: sysctls cannot be set per task"),
             false => cx.report.refuse(value, "not supported: sysctls cannot be set per task"),
         }
     }
@@ -227,7 +225,7 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
         _ if check.is_on("disable")? => None,
         Some(test) => health_command(test)?,
         None => {
-            cx.report.note(check, "ignored: without `test`, the image's health check is used unchanged");
+            cx.report.warn(check, "ignored: without `test`, the image's health check is used unchanged");
             return Ok(());
         }
     };
@@ -244,33 +242,33 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
     if let Ok(line) = test.text() {
         return Ok(in_shell(line));
     }
-    match units::words(test)?.split_first().map(|(first, rest)| (first.as_str(), rest)) {
+    match units::command_args(test)?.split_first().map(|(first, rest)| (first.as_str(), rest)) {
         Some(("NONE", _)) => Ok(None),
         Some(("CMD", words)) => Ok(Some(test.with_texts(words))),
         // Like Docker, pass any additional items to the shell as arguments.
         Some(("CMD-SHELL", words)) => {
             Ok(Some(test.with_texts([&["/bin/sh".into(), "-c".into()], words].concat())))
         }
-        _ => Err(test.remark("the list must start with CMD, CMD-SHELL or NONE")),
+        _ => Err(test.diagnostic("the list must start with CMD, CMD-SHELL or NONE")),
     }
 }
 
 fn probe(check: &Node, command: Node) -> Result<Node> {
     let time = |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
-    let (interval, timeout) = (time("interval")?.unwrap_or(HEALTH_TIME), time("timeout")?);
+    let (interval, timeout) = (time("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL), time("timeout")?);
     // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the configured
     // timeout.
     let every = interval.max(timeout.unwrap_or_default());
     let mut probe = check.with_keys(&[]);
     probe.set("exec.command", command);
     probe.set("interval", units::with_time(check, every));
-    probe.set("timeout", units::with_time(check, timeout.unwrap_or(HEALTH_TIME).min(every)));
+    probe.set("timeout", units::with_time(check, timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(every)));
     probe.set(
         "startPeriod",
-        units::with_time(check, time("start_period")?.unwrap_or_default().max(STARTING_MIN)),
+        units::with_time(check, time("start_period")?.unwrap_or_default().max(START_PERIOD_MIN)),
     );
     if let Some(retries @ 1..) = check.find("retries").map(Node::number).transpose()? {
-        probe.set("failureThreshold", check.with_plain(retries.min(FAILURES_MAX)));
+        probe.set("failureThreshold", check.with_plain(retries.min(FAILURE_THRESHOLD_MAX)));
     }
     Ok(probe)
 }

@@ -1,11 +1,11 @@
 //! Converts a service's workload settings: replicas, placement, restart policy and update policy.
 
-use super::{Context, Service, Step, carry, units};
+use super::{Context, ConvertStep, Service, copy_fields, units};
 use crate::PROJECT_LABEL;
 use crate::node::{Node, Result};
 use std::time::Duration;
 
-pub(super) const STEPS: &[Step] = &[kind, update, restart, stop, placement];
+pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placement];
 
 /// An `update.parallelism` high enough to replace all tasks at once.
 const ALL_AT_ONCE: u64 = 10_000;
@@ -14,10 +14,12 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let node = service.node;
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
     let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| mode.choice(&modes))? {
-        "daemon" if service.ends => {
-            return Err(node.remark("not supported: another service waits for this global service to complete"));
+        "daemon" if service.runs_to_completion => {
+            return Err(
+                node.diagnostic("not supported: another service waits for this global service to complete")
+            );
         }
-        _ if service.ends => "job",
+        _ if service.runs_to_completion => "job",
         kind => kind,
     };
     spec.set("type", node.with_text(kind));
@@ -43,7 +45,7 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
     };
     let action =
         |node: &Node| Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?));
-    carry(
+    copy_fields(
         config,
         spec,
         &[
@@ -98,7 +100,7 @@ fn long_restart(node: &Node) -> Result<Node> {
     let mut policy = node.with_keys(&[("mode", mode)]);
     let delay =
         |node: &Node| Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))));
-    carry(
+    copy_fields(
         node,
         &mut policy,
         &[
@@ -111,7 +113,7 @@ fn long_restart(node: &Node) -> Result<Node> {
 }
 
 fn stop(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
-    carry(
+    copy_fields(
         service.node,
         spec,
         &[
@@ -130,7 +132,7 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
             }
             None if text == "node.platform.os==linux" => {}
             None if text.starts_with("node.role") => {
-                cx.report.note(constraint, "ignored: Dray nodes have no roles")
+                cx.report.warn(constraint, "ignored: Dray nodes have no roles")
             }
             None => cx.report.refuse(
                 constraint,
@@ -151,11 +153,11 @@ pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut N
     {
         let value = if node.is_null() { "" } else { node.text()? };
         if name == PROJECT_LABEL {
-            cx.report.note(node, "ignored: this label is reserved for the project name");
+            cx.report.warn(node, "ignored: this label is reserved for the project name");
         } else if fits(name) && fits(value) {
             *labels.slot(name) = node.with_text(value);
         } else {
-            cx.report.note(
+            cx.report.warn(
                 node,
                 "ignored: label keys and values must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'",
             );

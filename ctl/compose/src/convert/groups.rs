@@ -4,14 +4,14 @@
 //! the same task. Every other service forms its own group. Grouping considers the services of all profiles:
 //! if workload names depended on `--profile`, a volume would have to move between workloads.
 
-use super::services::{Service, in_order};
+use super::services::{Service, topological_sort};
 use super::{Context, ports};
 use crate::node::{Node, Result};
-use crate::report::Report;
-use crate::{Condition, Need};
+use crate::report::Diagnostics;
+use crate::{DependencyCondition, WorkloadDependency};
 
 /// Service keys that apply to the whole task rather than to one container.
-const KEYS_OF_TASKS: [&str; 9] = [
+const TASK_LEVEL_KEYS: [&str; 9] = [
     "restart",
     "scale",
     "stop_signal",
@@ -23,7 +23,7 @@ const KEYS_OF_TASKS: [&str; 9] = [
     "deploy.update_config",
 ];
 
-pub(super) struct Group<'a> {
+pub(super) struct ServiceGroup<'a> {
     /// Name of the workload generated for the group.
     pub(super) name: String,
     /// The services of the group, in dependency order.
@@ -31,23 +31,24 @@ pub(super) struct Group<'a> {
 }
 
 /// Partitions the services into groups, returned in dependency order.
-pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<Vec<Group<'a>>> {
+pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
     let mut sets: Vec<Vec<usize>> = Vec::new();
     for (at, service) in services.iter().enumerate() {
-        let joined =
-            sets.extract_if(.., |set| set.iter().any(|earlier| is_tied(service, &services[*earlier])));
+        let joined = sets
+            .extract_if(.., |set| set.iter().any(|earlier| must_share_task(service, &services[*earlier])));
         let mut set: Vec<usize> = joined.flatten().chain([at]).collect();
         set.sort_unstable();
         sets.push(set);
     }
     let groups = sets.iter().map(|set| {
         let members: Vec<_> = set.iter().map(|at| &services[*at]).collect();
-        Group {
-            name: cx.name_of(foremost(members.iter().copied()).map_or("", |service| service.name)),
+        ServiceGroup {
+            name: cx
+                .qualified_name(primary_service(members.iter().copied()).map_or("", |service| service.name)),
             members,
         }
     });
-    in_order(groups.collect(), Group::dependency_on, |cycle| {
+    topological_sort(groups.collect(), ServiceGroup::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|group| group.names().join("+")).collect();
         format!(
             "dependency cycle between services that must start together because they share a volume or network interface: {}; \
@@ -57,18 +58,18 @@ pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<V
     })
 }
 
-fn is_tied(service: &Service<'_>, earlier: &Service<'_>) -> bool {
+fn must_share_task(service: &Service<'_>, earlier: &Service<'_>) -> bool {
     service.mounts.iter().any(|own| earlier.mounts.iter().any(|other| own.shares_volume(other)))
         || service.dependencies.iter().any(|need| need.shares_task && need.on == earlier.name)
 }
 
 /// Picks the primary service: the first one, preferring long-running services and then those without a
 /// profile.
-fn foremost<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
-    services.min_by_key(|service| (service.ends, service.node.find("profiles").is_some()))
+fn primary_service<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
+    services.min_by_key(|service| (service.runs_to_completion, service.node.find("profiles").is_some()))
 }
 
-impl<'a> Group<'a> {
+impl<'a> ServiceGroup<'a> {
     pub(super) fn active(&self) -> impl Iterator<Item = &'a Service<'a>> {
         self.members.iter().copied().filter(|service| service.is_active)
     }
@@ -76,7 +77,7 @@ impl<'a> Group<'a> {
     /// Returns the service whose policies apply to the workload, or `None` if no service in the group is
     /// active.
     pub(super) fn main(&self) -> Option<&'a Service<'a>> {
-        foremost(self.active())
+        primary_service(self.active())
     }
 
     pub(super) fn member(&self, name: &str) -> Option<&'a Service<'a>> {
@@ -85,27 +86,29 @@ impl<'a> Group<'a> {
 
     /// Whether `service` becomes an init container, which runs to completion before the others start.
     pub(super) fn is_init(&self, service: &Service<'_>) -> bool {
-        service.ends && !(self.is_job() && self.names().last() == Some(&service.name))
+        service.runs_to_completion && !(self.is_job() && self.names().last() == Some(&service.name))
     }
 
     /// Whether another service in the group waits for `service` to become healthy.
     pub(super) fn is_awaited(&self, service: &Service<'_>) -> bool {
         let mut needs = self.active().flat_map(|other| &other.dependencies);
-        !service.ends && needs.any(|need| need.on == service.name && need.condition == Condition::Healthy)
+        !service.runs_to_completion
+            && needs.any(|need| need.on == service.name && need.condition == DependencyCondition::Healthy)
     }
 
     /// Returns the active services in manifest order. A task's first container starts last.
     pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
         let mut all: Vec<_> = self.active().collect();
         let has_order = all.iter().any(|service| self.is_awaited(service));
-        if let Some(last) = all.iter().rposition(|service| !service.ends).filter(|_| has_order) {
+        if let Some(last) = all.iter().rposition(|service| !service.runs_to_completion).filter(|_| has_order)
+        {
             all[..=last].rotate_right(1);
         }
         all
     }
 
     /// Returns the group's dependencies on other workloads.
-    pub(super) fn needs(&self, groups: &[Group<'_>]) -> Vec<Need> {
+    pub(super) fn needs(&self, groups: &[ServiceGroup<'_>]) -> Vec<WorkloadDependency> {
         let outside = self
             .active()
             .flat_map(|service| &service.dependencies)
@@ -113,32 +116,38 @@ impl<'a> Group<'a> {
         let needs = outside.filter_map(|need| {
             let other = groups.iter().find(|group| group.member(need.on).is_some())?;
             // A task is ready only when its init containers have succeeded.
-            let is_init = need.condition == Condition::Completed && !other.is_job();
-            let condition = if is_init { Condition::Healthy } else { need.condition };
-            Some(Need { workload: other.name.clone(), condition, required: need.required })
+            let is_init = need.condition == DependencyCondition::Completed && !other.is_job();
+            let condition = if is_init { DependencyCondition::Healthy } else { need.condition };
+            Some(WorkloadDependency { workload: other.name.clone(), condition, required: need.required })
         });
         needs.collect()
     }
 
     /// Reports the settings that are ignored or unsupported because the group's services share one workload
     /// spec.
-    pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Report) {
+    pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Diagnostics) {
         let replicas = spec.find("replicas").or(spec.find("job.completions"));
         if replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {
             for mount in
                 self.active().flat_map(|service| &service.mounts).filter(|mount| mount.is_named_volume())
             {
-                report.refuse(mount.node, "not supported: replicas cannot share a volume; specify only the container path to give \
-                each replica its own, or mount a shared host directory (see docs/data.md)");
+                report.refuse(
+                    mount.node,
+                    "not supported: replicas cannot share a volume; specify only the container path to give \
+                each replica its own, or mount a shared host directory (see docs/data.md)",
+                );
             }
         }
         for service in self.active().filter(|service| service.name != main.name) {
-            report.note(service.node, format!(
+            report.warn(service.node, format!(
                 "runs as a container of workload/{} because they share a volume or namespace; the containers share one IP \
                 address and cannot listen on the same port", self.name));
-            for key in KEYS_OF_TASKS.iter().filter(|_| !service.ends) {
+            for key in TASK_LEVEL_KEYS.iter().filter(|_| !service.runs_to_completion) {
                 if let Some(own) = service.node.find(key).filter(|own| Some(*own) != main.node.find(key)) {
-                    report.note(own, format!("ignored: the setting of service {} applies to the whole task", main.name));
+                    report.warn(
+                        own,
+                        format!("ignored: the setting of service {} applies to the whole task", main.name),
+                    );
                 }
             }
         }
@@ -146,15 +155,15 @@ impl<'a> Group<'a> {
         ports::check_shared(self, report);
     }
 
-    fn check_order(&self, report: &mut Report) {
+    fn check_order(&self, report: &mut Diagnostics) {
         for service in self.active() {
             let inside = service
                 .dependencies
                 .iter()
-                .filter(|need| self.member(need.on).is_some_and(|other| !other.ends));
+                .filter(|need| self.member(need.on).is_some_and(|other| !other.runs_to_completion));
             for need in inside {
                 let both = format!("{} and {} are containers of one task", service.name, need.on);
-                if service.ends {
+                if service.runs_to_completion {
                     report.refuse(need.node, format!("not supported: {both} because they share a volume or namespace, so the one that runs to completion must start first"));
                 }
             }
@@ -162,14 +171,14 @@ impl<'a> Group<'a> {
     }
 
     fn is_job(&self) -> bool {
-        self.active().all(|service| service.ends)
+        self.active().all(|service| service.runs_to_completion)
     }
 
     fn names(&self) -> Vec<&str> {
         self.active().map(|service| service.name).collect()
     }
 
-    fn dependency_on(&self, other: &Group<'a>) -> Option<&'a Node> {
+    fn dependency_on(&self, other: &ServiceGroup<'a>) -> Option<&'a Node> {
         let mut others = other.active().filter(|awaited| self.member(awaited.name).is_none());
         others.find_map(|awaited| self.active().find_map(|service| service.dependency_on(awaited)))
     }

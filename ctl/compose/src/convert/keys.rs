@@ -3,11 +3,11 @@
 //! A key is *ignored*, with a warning, if applications behave the same without it. It is *rejected* if they
 //! would lose data, a security protection or a required feature.
 
-use crate::node::{Node, Result, Value, meant};
-use crate::report::Report;
+use crate::node::{Node, Result, Value, suggestion};
+use crate::report::Diagnostics;
 
 /// Keys that are converted or have no runtime effect, by section. `*` matches any list item or name.
-const TAKEN: &[(&str, &str)] = &[
+const SUPPORTED: &[(&str, &str)] = &[
     ("", "version name services networks volumes secrets configs"),
     ("networks.*", "name driver external internal attachable labels enable_ipv4"),
     ("volumes.*", "name driver external labels"),
@@ -48,7 +48,7 @@ const TAKEN: &[(&str, &str)] = &[
 /// Rows of section, space-separated keys, and the reason shown to the user.
 type Reasons = &'static [(&'static str, &'static str, &'static str)];
 
-const LEFT_OUT: Reasons = &[
+const IGNORED: Reasons = &[
     (
         "networks.*",
         "ipam driver_opts enable_ipv6",
@@ -98,7 +98,7 @@ const LEFT_OUT: Reasons = &[
 ];
 
 const NO_DEVICES: &str = "host devices cannot be migrated with a container";
-const OWN_ADDRESS: &str = "addresses are assigned by the cluster; connect to the service by name";
+const NO_STATIC_ADDRESSES: &str = "addresses are assigned by the cluster; connect to the service by name";
 const NO_PLUGINS: &str = "Dray has no Docker API or Docker plugins";
 
 const REFUSED: Reasons = &[
@@ -116,14 +116,14 @@ const REFUSED: Reasons = &[
     ("service", "cpu_rt_period cpu_rt_runtime", "Dray has no real-time scheduling"),
     ("service", "credential_spec models provider runtime use_api_socket", NO_PLUGINS),
     ("service", "group_add", "set `user: UID:GID`, or add the user to the group in the image"),
-    ("service", "mac_address", OWN_ADDRESS),
+    ("service", "mac_address", NO_STATIC_ADDRESSES),
     ("service", "post_start pre_stop", "Dray has no lifecycle hooks; run the command in the entrypoint"),
     (
         "service.build",
         "additional_contexts entitlements privileged secrets ssh",
         "build the image separately and reference it with `image`",
     ),
-    ("service.networks.*", "ipv4_address ipv6_address link_local_ips mac_address", OWN_ADDRESS),
+    ("service.networks.*", "ipv4_address ipv6_address link_local_ips mac_address", NO_STATIC_ADDRESSES),
     ("service.volumes.*", "image", "copy the files into the service's own image"),
     ("service.volumes.*.bind", "propagation recursive", "host submounts are not visible in containers"),
     ("service.volumes.*.volume", "subpath", "a volume is mounted as a whole; use one for each directory"),
@@ -131,36 +131,34 @@ const REFUSED: Reasons = &[
 ];
 
 /// Validates the keys of every top-level section except `services`.
-pub(super) fn check_project(root: &Node, report: &mut Report) -> Result {
+pub(super) fn check_project(root: &Node, report: &mut Diagnostics) -> Result {
     check(root, "", report);
     for (section, usual) in [("networks", &["bridge", "overlay"][..]), ("volumes", &["local"])] {
         for driver in root.entries_at(section)?.iter().filter_map(|(_, definition)| definition.find("driver"))
         {
             if !usual.contains(&driver.text()?) {
-                report.refuse(
-                    driver,
-                    format!("not supported: custom drivers for {section}; remove `driver`"),
-                );
+                report
+                    .refuse(driver, format!("not supported: custom drivers for {section}; remove `driver`"));
             }
         }
     }
     Ok(())
 }
 
-pub(super) fn check_service(service: &Node, report: &mut Report) {
+pub(super) fn check_service(service: &Node, report: &mut Diagnostics) {
     check(service, "service", report);
 }
 
-fn check(node: &Node, section: &str, report: &mut Report) {
+fn check(node: &Node, section: &str, report: &mut Diagnostics) {
     let each = format!("{section}.*");
-    match (&node.value, taken(section)) {
+    match (&node.value, supported_keys(section)) {
         (Value::Plain(_) | Value::Text(_), _) if section.ends_with(".nofile") => {}
         (_, Some(taken)) => {
             for (key, value) in report.keep(node.entries()).unwrap_or_default() {
                 if has(taken, key) {
                     check(value, format!("{section}.{key}").trim_start_matches('.'), report);
                 } else if !key.starts_with("x-") {
-                    judge(section, key, value, report);
+                    report_unconverted(section, key, value, report);
                 }
             }
         }
@@ -171,25 +169,28 @@ fn check(node: &Node, section: &str, report: &mut Report) {
 }
 
 /// Reports a key that isn't converted as ignored, unsupported or unknown.
-fn judge(section: &str, key: &str, value: &Node, report: &mut Report) {
+fn report_unconverted(section: &str, key: &str, value: &Node, report: &mut Diagnostics) {
     let rows = |table: Reasons| table.iter().filter(move |(known, ..)| *known == section);
     let reason = |table| rows(table).find(|(_, keys, _)| has(keys, key)).map(|(.., reason)| reason);
     let asks_nothing = matches!(value.flag(), Ok(false)) || value.items().is_ok_and(<[Node]>::is_empty);
-    match (reason(LEFT_OUT), reason(REFUSED)) {
+    match (reason(IGNORED), reason(REFUSED)) {
         (None, None) => {
-            let lists = taken(section)
+            let lists = supported_keys(section)
                 .into_iter()
-                .chain(rows(LEFT_OUT).chain(rows(REFUSED)).map(|(_, keys, _)| *keys));
-            report.refuse(value, format!("unknown key{}", meant(key, lists.flat_map(str::split_whitespace))));
+                .chain(rows(IGNORED).chain(rows(REFUSED)).map(|(_, keys, _)| *keys));
+            report.refuse(
+                value,
+                format!("unknown key{}", suggestion(key, lists.flat_map(str::split_whitespace))),
+            );
         }
         _ if asks_nothing => {}
-        (Some(reason), _) => report.note(value, format!("left out: {reason}")),
+        (Some(reason), _) => report.warn(value, format!("left out: {reason}")),
         (_, Some(reason)) => report.refuse(value, format!("not supported: {reason}")),
     }
 }
 
-fn taken(section: &str) -> Option<&'static str> {
-    TAKEN.iter().find(|(known, _)| *known == section).map(|(_, keys)| *keys)
+fn supported_keys(section: &str) -> Option<&'static str> {
+    SUPPORTED.iter().find(|(known, _)| *known == section).map(|(_, keys)| *keys)
 }
 
 fn has(keys: &str, key: &str) -> bool {
@@ -201,9 +202,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_lists_each_key_that_is_not_converted() {
+    fn docs_list_every_unconverted_key() {
         let page = include_str!("../../../../docs/compose.md");
-        for (heading, table) in [("What is left out", LEFT_OUT), ("What is refused", REFUSED)] {
+        for (heading, table) in [("What is left out", IGNORED), ("What is refused", REFUSED)] {
             let part = page.split("\n## ").find(|part| part.starts_with(heading)).unwrap();
             for key in table.iter().flat_map(|(_, keys, _)| keys.split_whitespace()) {
                 assert!(part.contains(&format!("`{key}`")), "{heading}: {key}");

@@ -2,7 +2,7 @@
 //! is converted according to its source.
 
 use super::container::build_context;
-use super::{Context, Service, carry, copies, is_external, legal, units};
+use super::{Context, Service, bind_files, copy_fields, is_external, sanitize_name, units};
 use crate::node::{Node, Result};
 use crate::read::merge;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,11 @@ pub(super) struct Mount<'a> {
     pub(super) node: &'a Node,
     pub(super) target: &'a str,
     pub(super) read_only: bool,
-    source: Source<'a>,
+    source: MountSource<'a>,
 }
 
 #[derive(Clone, PartialEq)]
-enum Source<'a> {
+enum MountSource<'a> {
     /// A volume defined in the top-level `volumes`.
     Named(&'a str),
     Anonymous,
@@ -31,34 +31,34 @@ enum Source<'a> {
     /// The image's build context directory.
     BuildContext,
     /// An absolute path outside the project, treated as a host path on the node.
-    OfNode(PathBuf),
+    HostPath(PathBuf),
     Tmpfs,
 }
 
 impl Mount<'_> {
     /// Whether Docker would share this volume between all replicas.
     pub(super) fn is_named_volume(&self) -> bool {
-        matches!(self.source, Source::Named(_) | Source::Empty(_))
+        matches!(self.source, MountSource::Named(_) | MountSource::Empty(_))
     }
 
     pub(super) fn shares_volume(&self, other: &Mount<'_>) -> bool {
         match self.source {
-            Source::Anonymous => std::ptr::eq(self.node, other.node),
+            MountSource::Anonymous => std::ptr::eq(self.node, other.node),
             _ => self.is_named_volume() && self.source == other.source,
         }
     }
 
-    pub(super) fn lies_in(&self, outer: &Mount<'_>) -> bool {
+    pub(super) fn is_nested_in(&self, outer: &Mount<'_>) -> bool {
         self.target != outer.target && Path::new(self.target).starts_with(outer.target)
     }
 
     fn is_volume(&self) -> bool {
-        self.is_named_volume() || self.source == Source::Anonymous
+        self.is_named_volume() || self.source == MountSource::Anonymous
     }
 }
 
 /// Parses the service's own `volumes`, excluding `volumes_from`.
-pub(super) fn of(service: &Node) -> Result<Vec<Mount<'_>>> {
+pub(super) fn parse(service: &Node) -> Result<Vec<Mount<'_>>> {
     let mount = |node| {
         let source = source(node, service)?;
         Ok(Mount {
@@ -72,13 +72,13 @@ pub(super) fn of(service: &Node) -> Result<Vec<Mount<'_>>> {
 }
 
 /// Returns the mounts that a service inherits through `volumes_from`.
-pub(super) fn borrowed<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result<Vec<Mount<'a>>> {
+pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result<Vec<Mount<'a>>> {
     let mut found = Vec::new();
     for from in service.node.items_at("volumes_from")? {
         let (name, mode) = from.text()?.split_once(':').unwrap_or((from.text()?, "rw"));
         let theirs = all.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
         if theirs.clone().next().is_none() {
-            return Err(from.remark(format!(
+            return Err(from.diagnostic(format!(
                 "service {name:?} not found or has no `volumes`; volumes declared only by an image cannot be shared"
             )));
         }
@@ -88,44 +88,46 @@ pub(super) fn borrowed<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result
     Ok(found)
 }
 
-fn source<'a>(mount: &'a Node, service: &Node) -> Result<Source<'a>> {
+fn source<'a>(mount: &'a Node, service: &Node) -> Result<MountSource<'a>> {
     let kind = mount.required("type")?;
     match (kind.text()?, mount.text_at("source")?) {
-        ("tmpfs", _) => Ok(Source::Tmpfs),
-        ("volume", None | Some("")) => Ok(Source::Anonymous),
-        ("volume", Some(name)) => Ok(Source::Named(name)),
-        ("bind", _) => bound(mount.required("source")?, service),
-        _ => Err(kind.remark("not supported: the mount type must be volume, bind or tmpfs")),
+        ("tmpfs", _) => Ok(MountSource::Tmpfs),
+        ("volume", None | Some("")) => Ok(MountSource::Anonymous),
+        ("volume", Some(name)) => Ok(MountSource::Named(name)),
+        ("bind", _) => bind_source(mount.required("source")?, service),
+        _ => Err(kind.diagnostic("not supported: the mount type must be volume, bind or tmpfs")),
     }
 }
 
-fn bound(source: &Node, service: &Node) -> Result<Source<'static>> {
-    let (path, project) = (source.path()?, &source.place.file.dir);
+fn bind_source(source: &Node, service: &Node) -> Result<MountSource<'static>> {
+    let (path, project) = (source.path()?, &source.location.file.dir);
     let is_in_project = path.starts_with(project) && project.parent().is_some();
     Ok(if source.text()?.starts_with('/') && !is_in_project {
-        Source::OfNode(path)
+        MountSource::HostPath(path)
     } else if service
         .find("build")
         .is_some_and(|build| build_context(build).is_ok_and(|context| context == path))
     {
-        Source::BuildContext
-    } else if copies::is_empty(&path) {
-        Source::Empty(path)
+        MountSource::BuildContext
+    } else if bind_files::is_empty(&path) {
+        MountSource::Empty(path)
     } else {
-        Source::Files(path)
+        MountSource::Files(path)
     })
 }
 
 pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     for mount in &service.mounts {
         let done = match &mount.source {
-            Source::Named(_) | Source::Anonymous | Source::Empty(_) => volume(cx, service, mount, to),
-            Source::Files(path) => copies::convert(cx, service, mount, path)
+            MountSource::Named(_) | MountSource::Anonymous | MountSource::Empty(_) => {
+                volume(cx, service, mount, to)
+            }
+            MountSource::Files(path) => bind_files::convert(cx, service, mount, path)
                 .map(|files| files.into_iter().for_each(|file| to.push("files", file))),
-            Source::OfNode(path) => of_node(cx, mount, &path.to_string_lossy(), to),
-            Source::Tmpfs => add_tmpfs(mount.node, to),
-            Source::BuildContext => {
-                cx.report.note(mount.node, "ignored: the container uses the files copied into its image from this build context; after a change, apply with --build");
+            MountSource::HostPath(path) => host_path(cx, mount, &path.to_string_lossy(), to),
+            MountSource::Tmpfs => add_tmpfs(mount.node, to),
+            MountSource::BuildContext => {
+                cx.report.warn(mount.node, "ignored: the container uses the files copied into its image from this build context; after a change, apply with --build");
                 Ok(())
             }
         };
@@ -136,29 +138,36 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
 
 fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &mut Node) -> Result {
     let node = mount.node;
-    let mut around = service.mounts.iter().filter(|outer| mount.lies_in(outer));
-    if mount.source == Source::Anonymous
+    let mut around = service.mounts.iter().filter(|outer| mount.is_nested_in(outer));
+    if mount.source == MountSource::Anonymous
         && (around.clone().next().is_some() || mount.target.ends_with("/node_modules"))
     {
-        cx.report.note(node, "ignored: an empty volume would hide the existing files at this path");
+        cx.report.warn(node, "ignored: an empty volume would hide the existing files at this path");
         return Ok(());
     }
     if let Some(outer) = around.find(|outer| outer.is_volume()) {
-        return Err(node.remark(format!("not supported: nested volumes; remove this entry to store these files in the volume at {}", outer.target)));
+        return Err(node.diagnostic(format!(
+            "not supported: nested volumes; remove this entry to store these files in the volume at {}",
+            outer.target
+        )));
     }
     let (name, definition) = match &mount.source {
-        Source::Named(name) => (legal(name), cx.defined("volumes", name, node)?),
-        Source::Empty(path) => (directory_name(mount, path)?, node),
+        MountSource::Named(name) => (sanitize_name(name), cx.defined("volumes", name, node)?),
+        MountSource::Empty(path) => (directory_name(mount, path)?, node),
         _ => (
-            legal(&format!("{}{}", node.place.field.split('.').nth(1).unwrap_or_default(), mount.target)),
+            sanitize_name(&format!(
+                "{}{}",
+                node.location.field.split('.').nth(1).unwrap_or_default(),
+                mount.target
+            )),
             node,
         ),
     };
     if is_external(definition)? {
-        return Err(definition.remark("not supported: external volumes, because the service would start with an empty one; remove `external` and copy the data in with `clusterctl cp`"));
+        return Err(definition.diagnostic("not supported: external volumes, because the service would start with an empty one; remove `external` and copy the data in with `clusterctl cp`"));
     }
     let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
-    if !matches!(mount.source, Source::Empty(_)) && !node.is_on("volume.nocopy")? {
+    if !matches!(mount.source, MountSource::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
     }
     // Docker reserves no disk space for a volume, so reserve little. An explicit size is reserved in full, as
@@ -184,34 +193,32 @@ fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
         |path: &Path| path.extension().is_some_and(|ending| ending != "d") || path.ends_with(".env");
     if !path.exists() && names_a_file(path) && names_a_file(Path::new(mount.target)) {
         return Err(
-            source.remark(format!("{} not found; create the file or an empty directory", source.text()?))
+            source.diagnostic(format!("{} not found; create the file or an empty directory", source.text()?))
         );
     }
-    let relative = path.strip_prefix(&source.place.file.dir).unwrap_or(Path::new(source.text()?));
-    Ok(legal(&format!("dir-{}", relative.display())))
+    let relative = path.strip_prefix(&source.location.file.dir).unwrap_or(Path::new(source.text()?));
+    Ok(sanitize_name(&format!("dir-{}", relative.display())))
 }
 
-fn of_node(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
+fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
     let node = mount.node;
     if matches!(path, "/etc/localtime" | "/etc/timezone") {
-        cx.report.note(node, "ignored: set the time zone with the TZ environment variable");
+        cx.report.warn(node, "ignored: set the time zone with the TZ environment variable");
         return Ok(());
     }
     if path.ends_with(".sock") {
-        return Err(node
-            .remark("not supported: host sockets cannot be mounted, and Dray has no Docker API"));
-    }
-    if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| Path::new(path).starts_with(dir)) {
         return Err(
-            node.remark("not supported: the host's /, /proc, /sys and /dev cannot be mounted")
+            node.diagnostic("not supported: host sockets cannot be mounted, and Dray has no Docker API")
         );
     }
+    if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| Path::new(path).starts_with(dir)) {
+        return Err(node.diagnostic("not supported: the host's /, /proc, /sys and /dev cannot be mounted"));
+    }
     if Path::new(path).is_file() {
-        return Err(node.remark("not supported: only host directories can be mounted; list the file in `configs` or `secrets` to give the service a copy"));
+        return Err(node.diagnostic("not supported: only host directories can be mounted; list the file in `configs` or `secrets` to give the service a copy"));
     }
     let offer = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
-    cx.report
-        .note(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
+    cx.report.warn(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
     let mut wanted = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
     wanted.set("readOnly", node.with_plain(mount.read_only));
     to.push("hostPaths", wanted);
@@ -226,7 +233,7 @@ pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
         for option in options.split(',').filter(|option| *option != "rw") {
             match option.strip_prefix("size=") {
                 Some(size) => long.set("tmpfs.size", item.with_text(size)),
-                None => cx.report.note(item, "options ignored: only the size of a tmpfs can be set"),
+                None => cx.report.warn(item, "options ignored: only the size of a tmpfs can be set"),
             }
         }
         add_tmpfs(&long, to)?;
@@ -236,10 +243,14 @@ pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
 
 fn add_tmpfs(mount: &Node, to: &mut Node) -> Result {
     if mount.text_at("target")? == Some("/dev/shm") {
-        return carry(mount, to, &[("tmpfs.size", "shmSize", units::bytes)]);
+        return copy_fields(mount, to, &[("tmpfs.size", "shmSize", units::bytes)]);
     }
     let mut tmpfs = mount.with_keys(&[]);
-    carry(mount, &mut tmpfs, &[("target", "mountPath", units::text), ("tmpfs.size", "size", units::bytes)])?;
+    copy_fields(
+        mount,
+        &mut tmpfs,
+        &[("target", "mountPath", units::text), ("tmpfs.size", "size", units::bytes)],
+    )?;
     to.push("tmpfs", tmpfs);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Converts Compose networks. A cluster has a single network, so a project's networks become ingress rules
 //! (`allowFrom`), egress rules (`egress`) and DNS aliases (`hostAliases`).
 
-use super::{Context, Group, Service, is_external, legal};
+use super::{Context, Service, ServiceGroup, is_external, sanitize_name};
 use crate::node::{Node, Result};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,8 +10,8 @@ const DEFAULT: &str = "default";
 
 pub(super) fn connect(
     cx: &mut Context<'_>,
-    group: &Group<'_>,
-    groups: &[Group<'_>],
+    group: &ServiceGroup<'_>,
+    groups: &[ServiceGroup<'_>],
     spec: &mut Node,
 ) -> Result {
     let own: Vec<_> = group.active().flat_map(networks).collect();
@@ -24,10 +24,10 @@ pub(super) fn connect(
         is_sealed &= definition.is_on("internal")?;
         if is_external(definition)? {
             is_open = true;
-            cx.report.note(definition, "services on an external network accept connections from every task in the cluster; other projects reach them as PROJECT-SERVICE");
+            cx.report.warn(definition, "services on an external network accept connections from every task in the cluster; other projects reach them as PROJECT-SERVICE");
         }
     }
-    let peers = name_peers(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
+    let peers = add_peer_aliases(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }
@@ -55,9 +55,9 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
 }
 
 /// Adds every service on the `own` networks to `hostAliases`, and returns the names of their workloads.
-fn name_peers<'g>(
+fn add_peer_aliases<'g>(
     own: &BTreeSet<&str>,
-    groups: &'g [Group<'_>],
+    groups: &'g [ServiceGroup<'_>],
     spec: &mut Node,
 ) -> Result<BTreeSet<&'g str>> {
     let mut peers = Vec::new();
@@ -84,28 +84,30 @@ fn name_peers<'g>(
 }
 
 /// Converts `links` and `external_links`, each written as `NAME[:ALIAS]`, to host aliases.
-fn links(service: &Service<'_>, groups: &[Group<'_>], spec: &mut Node) -> Result {
+fn links(service: &Service<'_>, groups: &[ServiceGroup<'_>], spec: &mut Node) -> Result {
     for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
         let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));
         let group = groups.iter().find(|group| group.member(name).is_some());
-        add_host(spec, alias, link.with_text(group.map_or_else(|| legal(name), |group| group.name.clone())));
+        add_host(
+            spec,
+            alias,
+            link.with_text(group.map_or_else(|| sanitize_name(name), |group| group.name.clone())),
+        );
     }
     Ok(())
 }
 
 fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     if let Some(hostname) = service.node.find("hostname") {
-        cx.report
-            .note(hostname, "used only as a DNS alias; the container's hostname is the task name");
+        cx.report.warn(hostname, "used only as a DNS alias; the container's hostname is the task name");
     }
     for (name, node) in service.node.entries_at("extra_hosts")? {
         match node.text()?.trim_matches(['[', ']']).parse() {
             Ok(IpAddr::V4(address)) => add_host(spec, name, node.with_text(address.to_string())),
-            Ok(IpAddr::V6(_)) => cx.report.note(node, "ignored: IPv6 is not supported"),
-            Err(_) if node.text()? == "host-gateway" => cx.report.note(
-                node,
-                "ignored: tasks have no fixed node; specify the host's IP address instead",
-            ),
+            Ok(IpAddr::V6(_)) => cx.report.warn(node, "ignored: IPv6 is not supported"),
+            Err(_) if node.text()? == "host-gateway" => cx
+                .report
+                .warn(node, "ignored: tasks have no fixed node; specify the host's IP address instead"),
             Err(_) => cx.report.refuse(node, "expected an IP address"),
         }
     }

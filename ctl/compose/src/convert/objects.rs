@@ -1,38 +1,41 @@
 //! Converts a service's `secrets`, `configs` and environment, and generates the Secrets and Configs that back
 //! them.
 
-use super::{Context, Service, carry, document, is_external, legal, units};
+use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
 use crate::node::{Node, Result, Value};
 use crate::read::{self, dotenv};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 
 /// Maximum size of a Secret or Config.
-pub(super) const BYTES_MAX: usize = 512 << 10;
+pub(super) const OBJECT_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum DataKind {
     Secret,
     Config,
 }
 
-impl Kind {
+impl DataKind {
     /// The manifest field with which a container references an object of this kind.
     pub(super) fn field(self) -> &'static str {
         match self {
-            Kind::Secret => "secret",
-            Kind::Config => "config",
+            DataKind::Secret => "secret",
+            DataKind::Config => "config",
         }
     }
 }
 
 impl Context<'_> {
     /// Warns if a file that will be uploaded to the cluster is outside the project directory.
-    pub(super) fn note_foreign(&mut self, path: &std::path::Path, origin: &Node) {
+    pub(super) fn warn_if_outside_project(&mut self, path: &std::path::Path, origin: &Node) {
         if let Some(real) = path.canonicalize().ok().filter(|real| !real.starts_with(&self.merged.dir)) {
-            self.report.note(
+            self.report.warn(
                 origin,
-                format!("exposes {} to the container, which is outside the project directory", real.display()),
+                format!(
+                    "exposes {} to the container, which is outside the project directory",
+                    real.display()
+                ),
             );
         }
     }
@@ -40,12 +43,12 @@ impl Context<'_> {
     /// Adds a key to a Secret or Config, creating the object if needed. Returns `NAME/KEY`.
     pub(super) fn store(
         &mut self,
-        (kind, name): (Kind, &str),
+        (kind, name): (DataKind, &str),
         key: &str,
         bytes: Vec<u8>,
         origin: &Node,
     ) -> Result<String> {
-        let word = if kind == Kind::Secret { "Secret" } else { "Config" };
+        let word = if kind == DataKind::Secret { "Secret" } else { "Config" };
         let object = self.objects.entry((kind, name.into())).or_insert_with(|| document(origin, word, name));
         let (section, value) = match str::from_utf8(&bytes) {
             Ok(text) if text.chars().all(|c| c == '\n' || !c.is_control()) => {
@@ -55,8 +58,10 @@ impl Context<'_> {
         };
         let slot = object.slot(section).slot(key);
         if !slot.is_null() && *slot != value {
-            return Err(origin
-                .remark(format!("name conflicts with {}: both become {word} {name}; rename one", slot.place)));
+            return Err(origin.diagnostic(format!(
+                "name conflicts with {}: both become {word} {name}; rename one",
+                slot.location
+            )));
         }
         *slot = value;
         Ok(format!("{name}/{key}"))
@@ -69,27 +74,28 @@ pub(super) fn key_for(name: &str) -> String {
     if name.chars().all(fits) {
         name.into()
     } else {
-        format!("{}-{:08x}", legal(name), crc32fast::hash(name.as_bytes()))
+        format!("{}-{:08x}", sanitize_name(name), crc32fast::hash(name.as_bytes()))
     }
 }
 
 /// Converts `secrets` and `configs` of a service.
-pub(super) fn granted(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
-    for (section, kind) in [("secrets", Kind::Secret), ("configs", Kind::Config)] {
-        for grant in service.node.items_at(section)? {
-            let name = grant.required("source")?.text()?;
-            let from =
-                cx.defined(section, name, grant).and_then(|definition| object(cx, kind, name, definition));
+pub(super) fn secrets_and_configs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    for (section, kind) in [("secrets", DataKind::Secret), ("configs", DataKind::Config)] {
+        for reference in service.node.items_at(section)? {
+            let name = reference.required("source")?.text()?;
+            let from = cx
+                .defined(section, name, reference)
+                .and_then(|definition| object(cx, kind, name, definition));
             let Some(from) = cx.report.keep(from) else { continue };
-            let mut file = grant.with_keys(&[
-                ("path", grant.required("target")?.text()?),
+            let mut file = reference.with_keys(&[
+                ("path", reference.required("target")?.text()?),
                 (kind.field(), &from),
                 ("mode", "0444"),
             ]);
-            carry(grant, &mut file, &[("mode", "mode", units::mode)])?;
-            let id = |key| grant.find(key).map_or(Ok(0), Node::number);
+            copy_fields(reference, &mut file, &[("mode", "mode", units::mode)])?;
+            let id = |key| reference.find(key).map_or(Ok(0), Node::number);
             if (id("uid")?, id("gid")?) != (0, 0) {
-                file.set("owner", grant.with_text(format!("{}:{}", id("uid")?, id("gid")?)));
+                file.set("owner", reference.with_text(format!("{}:{}", id("uid")?, id("gid")?)));
             }
             to.push("files", file);
         }
@@ -98,18 +104,18 @@ pub(super) fn granted(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
 }
 
 /// Generates the Secret or Config for a top-level definition, unless it is external. Returns `NAME/KEY`.
-fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Result<String> {
+fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -> Result<String> {
     if is_external(definition)? {
         let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
-        return Ok(format!("{}/{}", legal(name), key_for(name)));
+        return Ok(format!("{}/{}", sanitize_name(name), key_for(name)));
     }
     let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
         [Some(file), None, None] => {
-            cx.note_foreign(&file.path()?, file);
-            read::bytes(&file.path()?, BYTES_MAX, &file.place)?
+            cx.warn_if_outside_project(&file.path()?, file);
+            read::bytes(&file.path()?, OBJECT_BYTES_MAX, &file.location)?
         }
         [None, Some(variable), None] => {
-            let unset = variable.remark(format!(
+            let unset = variable.diagnostic(format!(
                 "variable {} is not set; set it in the environment or in .env",
                 variable.text()?
             ));
@@ -117,12 +123,11 @@ fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Re
         }
         [None, None, Some(content)] => content.text()?.into(),
         _ => {
-            return Err(
-                definition.remark("exactly one of `file`, `environment`, `content` and `external` is required")
-            );
+            return Err(definition
+                .diagnostic("exactly one of `file`, `environment`, `content` and `external` is required"));
         }
     };
-    cx.store((kind, &cx.name_of(name)), &key_for(name), bytes, definition)
+    cx.store((kind, &cx.qualified_name(name)), &key_for(name), bytes, definition)
 }
 
 /// Converts `env_file` and `environment`. Values that look sensitive go into a Secret so that the workload
@@ -130,11 +135,11 @@ fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Re
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut variables = from_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());
-    let secret = cx.name_of(&format!("{}-env", service.name));
+    let secret = cx.qualified_name(&format!("{}-env", service.name));
     for (name, node) in variables.iter().filter(|(_, node)| !matches!(node.value, Value::Null)) {
         let (field, value) = match node.text()? {
             value if looks_secret(name, value) => {
-                ("secret", cx.store((Kind::Secret, &secret), &key_for(name), value.into(), node)?)
+                ("secret", cx.store((DataKind::Secret, &secret), &key_for(name), value.into(), node)?)
             }
             value => ("value", value.into()),
         };
@@ -150,8 +155,8 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {
             continue;
         }
-        cx.note_foreign(&path, file);
-        let text = read::text(&path, &file.place)?;
+        cx.warn_if_outside_project(&path, file);
+        let text = read::text(&path, &file.location)?;
         let is_raw = file.find("format").map_or(Ok(false), |format| format.choice(&[("raw", true)]))?;
         let found = if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
         all.extend(found.iter().map(|(name, value)| (name.clone(), file.with_text(value))));

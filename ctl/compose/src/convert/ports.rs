@@ -1,20 +1,20 @@
 //! Converts `ports`. A published port listens on every address of every node, so a port bound to a specific
 //! host address is never published.
 
-use super::{Context, Group, Service, legal};
+use super::{Context, Service, ServiceGroup, sanitize_name};
 use crate::node::{Node, Result};
-use crate::report::Report;
+use crate::report::Diagnostics;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 /// Maximum number of ports in a port range.
-const RANGE_MAX: usize = 1024;
+const PORT_RANGE_MAX: usize = 1024;
 
 pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut ports = Vec::new();
     for written in service.node.items_at("ports")? {
-        let found = one(written, cx.report);
+        let found = convert_entry(written, cx.report);
         ports.extend(cx.report.keep(found).unwrap_or_default());
     }
     // If two entries have the same port, keep the one that publishes it.
@@ -26,7 +26,10 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             (None, _) => to.push("ports", port),
             (Some(first), Some(publish)) if first.find("publish") != Some(publish) => cx.report.refuse(
                 &port,
-                format!("not supported: a port can be published only once, and {} already does", first.place),
+                format!(
+                    "not supported: a port can be published only once, and {} already does",
+                    first.location
+                ),
             ),
             (Some(_), _) => {}
         }
@@ -35,9 +38,9 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
 }
 
 /// Rejects containers of the same task that declare the same port.
-pub(super) fn check_shared(group: &Group<'_>, report: &mut Report) {
+pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
     let mut listeners = BTreeMap::new();
-    for service in group.active().filter(|service| !service.ends) {
+    for service in group.active().filter(|service| !service.runs_to_completion) {
         for port in ["ports", "expose"].into_iter().flat_map(|key| service.node.items_at(key)).flatten() {
             let Ok(number) = port.find("target").unwrap_or(port).text() else { continue };
             let is_udp = matches!(port.text_at("protocol"), Ok(Some("udp")));
@@ -51,11 +54,11 @@ pub(super) fn check_shared(group: &Group<'_>, report: &mut Report) {
     }
 }
 
-fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
+fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
     let targets = range(written.required("target")?)?;
     let mut published = published(written, report)?;
     if published.as_ref().is_some_and(|published| targets.len() > 1 && published.len() != targets.len()) {
-        return Err(written.remark("the host and container port ranges must have the same length"));
+        return Err(written.diagnostic("the host and container port ranges must have the same length"));
     }
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = written.with_text(protocol).choice(&[("tcp", false), ("udp", true)])?;
@@ -67,7 +70,7 @@ fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
             port.set("protocol", written.with_text("udp"));
         }
         if let Some(name) = name {
-            port.set("name", written.with_text(legal(name)));
+            port.set("name", written.with_text(sanitize_name(name)));
         }
         if let Some(publish) = published.as_mut().and_then(Iterator::next) {
             port.set("publish", written.with_plain(publish));
@@ -78,19 +81,19 @@ fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
 }
 
 /// Returns the node ports to publish, or `None` if the entry is not published.
-fn published(written: &Node, report: &mut Report) -> Result<Option<RangeInclusive<u16>>> {
+fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
     let address = written.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
     let address: IpAddr =
-        address.parse().map_err(|_| written.remark(format!("invalid IP address {address:?}")))?;
+        address.parse().map_err(|_| written.diagnostic(format!("invalid IP address {address:?}")))?;
     let why = match written.find("published").map(range).transpose()?.filter(|ports| *ports.start() > 0) {
         _ if address.is_loopback() => "the port would be exposed to the whole network, not just localhost",
         _ if !address.is_unspecified() => {
-            return Err(written.remark("not supported: ports are published on all addresses of all nodes; remove the host IP to accept this"));
+            return Err(written.diagnostic("not supported: ports are published on all addresses of all nodes; remove the host IP to accept this"));
         }
         None => "Dray does not assign random host ports",
         Some(ports) => return Ok(Some(ports)),
     };
-    report.note(
+    report.warn(
         written,
         format!("not published: {why}; use `clusterctl port-forward` to reach it from this machine"),
     );
@@ -101,8 +104,10 @@ fn range(node: &Node) -> Result<RangeInclusive<u16>> {
     let text = node.text()?;
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse::<u16>().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
-    let range = range.filter(|range| (1..=RANGE_MAX).contains(&range.len()));
+    let range = range.filter(|range| (1..=PORT_RANGE_MAX).contains(&range.len()));
     range.ok_or_else(|| {
-        node.remark(format!("{text:?}: expected a port up to 65535, or a range of up to {RANGE_MAX} ports"))
+        node.diagnostic(format!(
+            "{text:?}: expected a port up to 65535, or a range of up to {PORT_RANGE_MAX} ports"
+        ))
     })
 }

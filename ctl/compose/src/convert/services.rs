@@ -2,8 +2,8 @@
 
 use super::mounts::{self, Mount};
 use super::{Context, keys};
-use crate::Condition;
-use crate::node::{Node, Result, meant};
+use crate::DependencyCondition;
+use crate::node::{Node, Result, suggestion};
 
 pub(super) struct Service<'a> {
     pub(super) name: &'a str,
@@ -11,7 +11,7 @@ pub(super) struct Service<'a> {
     /// Whether the selected profiles enable the service.
     pub(super) is_active: bool,
     /// Whether another service waits for this one to complete.
-    pub(super) ends: bool,
+    pub(super) runs_to_completion: bool,
     pub(super) dependencies: Vec<Dependency<'a>>,
     pub(super) mounts: Vec<Mount<'a>>,
 }
@@ -21,16 +21,16 @@ pub(super) struct Service<'a> {
 pub(super) struct Dependency<'a> {
     pub(super) on: &'a str,
     pub(super) node: &'a Node,
-    pub(super) condition: Condition,
+    pub(super) condition: DependencyCondition,
     pub(super) required: bool,
     /// Whether the two services share a network or PID namespace.
     pub(super) shares_task: bool,
 }
 
-const CONDITIONS: [(&str, Condition); 3] = [
-    ("service_started", Condition::Started),
-    ("service_healthy", Condition::Healthy),
-    ("service_completed_successfully", Condition::Completed),
+const CONDITIONS: [(&str, DependencyCondition); 3] = [
+    ("service_started", DependencyCondition::Started),
+    ("service_healthy", DependencyCondition::Healthy),
+    ("service_completed_successfully", DependencyCondition::Completed),
 ];
 
 /// Returns the services of all profiles, in dependency order.
@@ -44,15 +44,16 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
             cx.report.keep(check_dependency(dependency, &services));
         }
     }
-    let mut services = in_order(services, Service::dependency_on, |cycle| {
+    let mut services = topological_sort(services, Service::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
         format!("dependency cycle between services: {}", names.join(" -> "))
     })?;
     for at in 0..services.len() {
         let mut all = services.iter().flat_map(|service| &service.dependencies);
-        let ends = all.any(|need| need.on == services[at].name && need.condition == Condition::Completed);
-        let borrowed = mounts::borrowed(&services[at], &services)?;
-        services[at].ends = ends;
+        let ends =
+            all.any(|need| need.on == services[at].name && need.condition == DependencyCondition::Completed);
+        let borrowed = mounts::inherited(&services[at], &services)?;
+        services[at].runs_to_completion = ends;
         services[at].mounts.extend(borrowed);
     }
     Ok(services)
@@ -66,7 +67,7 @@ impl<'a> Service<'a> {
 }
 
 /// Sorts items topologically, dependencies first. `describe` builds the error message for a cycle.
-pub(super) fn in_order<'n, T>(
+pub(super) fn topological_sort<'n, T>(
     mut left: Vec<T>,
     waits_for: impl Fn(&T, &T) -> Option<&'n Node>,
     describe: impl Fn(&[&T]) -> String,
@@ -81,7 +82,7 @@ pub(super) fn in_order<'n, T>(
             way.push(at);
             if let Some(begin) = way.iter().position(|seen| *seen == next) {
                 let cycle: Vec<_> = way[begin..].iter().chain([&next]).map(|at| &left[*at]).collect();
-                return Err(node.remark(describe(&cycle)));
+                return Err(node.diagnostic(describe(&cycle)));
             }
             at = next;
         }
@@ -101,9 +102,9 @@ fn read<'a>(cx: &mut Context<'a>, name: &'a str, node: &'a Node) -> Result<Servi
         name,
         node,
         is_active,
-        ends: false,
+        runs_to_completion: false,
         dependencies: dependencies(node)?,
-        mounts: mounts::of(node)?,
+        mounts: mounts::parse(node)?,
     })
 }
 
@@ -118,21 +119,29 @@ fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
     if let Some(unknown) =
         cx.merged.profiles.iter().find(|name| *name != "*" && !known.contains(name.as_str()))
     {
-        return Err(node.remark(format!("no service has the profile {unknown:?}{}", meant(unknown, known))));
+        return Err(
+            node.diagnostic(format!("no service has the profile {unknown:?}{}", suggestion(unknown, known)))
+        );
     }
     match services.iter().any(|service| service.is_active) {
         true => Ok(()),
-        false => Err(node.remark("no services are active; add one, or select a profile with --profile")),
+        false => Err(node.diagnostic("no services are active; add one, or select a profile with --profile")),
     }
 }
 
 fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
-    let plain =
-        |on, node| Dependency { on, node, condition: Condition::Started, required: true, shares_task: false };
+    let plain = |on, node| Dependency {
+        on,
+        node,
+        condition: DependencyCondition::Started,
+        required: true,
+        shares_task: false,
+    };
     let mut found = Vec::new();
     for (on, node) in service.entries_at("depends_on")? {
-        let condition =
-            node.find("condition").map_or(Ok(Condition::Started), |word| word.choice(&CONDITIONS))?;
+        let condition = node
+            .find("condition")
+            .map_or(Ok(DependencyCondition::Started), |word| word.choice(&CONDITIONS))?;
         let required = node.find("required").map_or(Ok(true), Node::flag)?;
         found.push(Dependency { condition, required, ..plain(on.as_str(), node) });
     }
@@ -154,13 +163,12 @@ fn check_dependency(
     services: &[Service<'_>],
 ) -> Result {
     match services.iter().find(|other| other.name == *on) {
-        None => Err(node.remark(format!(
+        None => Err(node.diagnostic(format!(
             "service {on:?} not found{}",
-            meant(on, services.iter().map(|other| other.name))
+            suggestion(on, services.iter().map(|other| other.name))
         ))),
-        Some(other) if *required && !other.is_active => {
-            Err(node.remark(format!("service {on} requires --profile {}", profiles(other.node)?.join(" or "))))
-        }
+        Some(other) if *required && !other.is_active => Err(node
+            .diagnostic(format!("service {on} requires --profile {}", profiles(other.node)?.join(" or ")))),
         Some(_) => Ok(()),
     }
 }

@@ -4,7 +4,7 @@ use crate::node::{Node, Result, Value};
 use std::time::Duration;
 
 /// Converts one Compose value to a manifest value. A null result omits the field.
-pub(super) type Unit = fn(&Node) -> Result<Node>;
+pub(super) type Converter = fn(&Node) -> Result<Node>;
 
 pub(super) fn text(node: &Node) -> Result<Node> {
     Ok(match node.text()? {
@@ -31,7 +31,8 @@ pub(super) fn time(node: &Node) -> Result<Node> {
 }
 
 pub(super) fn duration(node: &Node) -> Result<Duration> {
-    humantime::parse_duration(node.text()?).map_err(|_| node.remark("expected a duration such as 10s or 1m30s"))
+    humantime::parse_duration(node.text()?)
+        .map_err(|_| node.diagnostic("expected a duration such as 10s or 1m30s"))
 }
 
 pub(super) fn with_time(node: &Node, time: Duration) -> Node {
@@ -41,7 +42,7 @@ pub(super) fn with_time(node: &Node, time: Duration) -> Node {
 /// Converts a CPU count to millicores: `0.5` becomes `500m`.
 pub(super) fn cpus(node: &Node) -> Result<Node> {
     match scaled(node.text()?, 1000.0) {
-        None => Err(node.remark("expected a number of CPUs such as 0.5")),
+        None => Err(node.diagnostic("expected a number of CPUs such as 0.5")),
         Some(0) => Ok(node.with(Value::Null)),
         Some(millis) => Ok(node.with_text(format!("{millis}m"))),
     }
@@ -56,7 +57,7 @@ pub(super) fn bytes(node: &Node) -> Result<Node> {
         .zip(0..)
         .find(|(known, _)| *known == unit.trim_end_matches(['b', 'i']));
     match power.and_then(|(_, power)| scaled(amount.trim(), 1024f64.powi(power))) {
-        None => Err(node.remark("expected a size such as 512m or 2g")),
+        None => Err(node.diagnostic("expected a size such as 512m or 2g")),
         Some(0) => Ok(node.with(Value::Null)),
         Some(bytes) if bytes.is_multiple_of(1 << 20) => Ok(node.with_text(format!("{}Mi", bytes >> 20))),
         Some(bytes) => Ok(node.with_plain(bytes)),
@@ -72,7 +73,10 @@ pub(super) fn mode(node: &Node) -> Result<Node> {
     let text = node.text()?;
     let radix = if matches!(node.value, Value::Plain(_)) && !text.starts_with('0') { 10 } else { 8 };
     let mode = u32::from_str_radix(text.trim_start_matches("0o"), radix);
-    Ok(node.with_text(format!("{:04o}", mode.map_err(|_| node.remark("expected a file mode such as 0440"))?)))
+    Ok(node.with_text(format!(
+        "{:04o}",
+        mode.map_err(|_| node.diagnostic("expected a file mode such as 0440"))?
+    )))
 }
 
 /// Normalizes capability names: `cap_net_raw` becomes `NET_RAW`.
@@ -82,11 +86,12 @@ pub(super) fn capabilities(node: &Node) -> Result<Node> {
 }
 
 /// Returns the arguments of a command. A single string is split by shell rules.
-pub(super) fn words(node: &Node) -> Result<Vec<String>> {
+pub(super) fn command_args(node: &Node) -> Result<Vec<String>> {
     let Ok(line) = node.text() else {
         return node.items()?.iter().map(|word| Ok(word.text()?.into())).collect();
     };
     // shlex treats # as a comment but Docker doesn't, so mask it with NUL, which no command can contain.
-    let words = shlex::split(&line.replace('#', "\0")).ok_or_else(|| node.remark("unterminated quote"))?;
+    let words =
+        shlex::split(&line.replace('#', "\0")).ok_or_else(|| node.diagnostic("unterminated quote"))?;
     Ok(words.iter().map(|word| word.replace('\0', "#")).collect())
 }

@@ -3,7 +3,7 @@
 
 use super::variables::expand;
 use crate::Variables;
-use crate::node::{Place, Result};
+use crate::node::{Result, SourceLocation};
 use std::path::Path;
 
 /// Parses an env file. Values may reference `outer` variables and variables from earlier lines.
@@ -13,9 +13,13 @@ pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variab
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let before = &text[..text.len() - rest.len()];
-        let place = || Place { line: before.matches('\n').count() + 1, column: 1, ..Place::of(path) };
+        let place = || SourceLocation {
+            line: before.matches('\n').count() + 1,
+            column: 1,
+            ..SourceLocation::of(path)
+        };
         if let Some((name, value)) =
-            statement(&mut rest, &known).map_err(|problem| place().remark(problem))?
+            statement(&mut rest, &known).map_err(|problem| place().diagnostic(problem))?
         {
             known.entry(name.clone()).insert_entry(outer.get(&name).unwrap_or(&value).clone());
             found.insert(name, value);
@@ -95,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_forms() {
+    fn parses_every_syntax() {
         let outer = Variables::from([("OUTER".into(), "o".into())]);
         for (text, wanted) in [
             ("# A=1\n\nexport A = b c # d\r\n", "b c"),

@@ -1,6 +1,6 @@
 //! Merges one Compose tree into another (Compose specification, "Merge and override").
 
-use crate::node::{Merging, Node, Value};
+use crate::node::{MergeMode, Node, Value};
 
 /// Merges `over` into `base`, with `over` taking precedence.
 pub(crate) fn merge(base: &mut Node, over: Node) {
@@ -8,17 +8,17 @@ pub(crate) fn merge(base: &mut Node, over: Node) {
 }
 
 /// Recursively removes the values tagged `!reset`.
-pub(super) fn sweep(node: &mut Node) {
+pub(super) fn remove_reset(node: &mut Node) {
     match &mut node.value {
-        Value::Map(entries) => entries.retain(|(_, value)| value.merging != Merging::Reset),
-        Value::List(items) => items.retain(|item| item.merging != Merging::Reset),
+        Value::Map(entries) => entries.retain(|(_, value)| value.merging != MergeMode::Reset),
+        Value::List(items) => items.retain(|item| item.merging != MergeMode::Reset),
         Value::Null | Value::Text(_) | Value::Plain(_) => {}
     }
-    node.children_mut().into_iter().for_each(sweep);
+    node.children_mut().into_iter().for_each(remove_reset);
 }
 
 fn merge_at(key: &str, base: &mut Node, over: Node) {
-    if over.merging != Merging::Merge || base.merging == Merging::Reset {
+    if over.merging != MergeMode::Merge || base.merging == MergeMode::Reset {
         *base = over;
         return;
     }

@@ -2,20 +2,20 @@
 
 use crate::Variables;
 use crate::node::{Node, Value};
-use crate::report::Report;
+use crate::report::Diagnostics;
 
 /// Maximum nesting depth of braces in an interpolation.
 const NESTING_MAX: usize = 32;
 
 /// Interpolates variables in all values of a tree. Keys are left unchanged.
-pub(super) fn fill_in(node: &mut Node, variables: &Variables, report: &mut Report) {
+pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut Diagnostics) {
     if let Value::Text(text) | Value::Plain(text) = &mut node.value {
         match expand(text, variables) {
             Ok(expanded) => *text = expanded,
             Err(problem) => report.refuse(node, problem),
         }
     }
-    node.children_mut().into_iter().for_each(|child| fill_in(child, variables, report));
+    node.children_mut().into_iter().for_each(|child| interpolate(child, variables, report));
 }
 
 /// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an error.
@@ -24,7 +24,8 @@ pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, St
     while let Some((before, after)) = text.split_once('$') {
         let (value, rest) = match (after.strip_prefix('{'), split_name(after)) {
             (Some(inside), _) => {
-                let end = closing_brace(inside).ok_or("`${` has no closing `}`; use $$ for a literal dollar sign")?;
+                let end = closing_brace(inside)
+                    .ok_or("`${` has no closing `}`; use $$ for a literal dollar sign")?;
                 (braced(&inside[..end], variables)?, &inside[end + 1..])
             }
             (None, ("", rest)) => ("$".into(), rest.strip_prefix('$').unwrap_or(rest)),
@@ -60,8 +61,7 @@ fn closing_brace(text: &str) -> Option<usize> {
 
 /// Evaluates the expression between `${` and `}`.
 fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
-    const FORMS: &str =
-        "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, ${NAME:+text}, or $$ for a dollar sign";
+    const FORMS: &str = "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, ${NAME:+text}, or $$ for a dollar sign";
     let (name, rest) = split_name(inside);
     // The operators with a colon treat an empty value as unset.
     let value = variables.get(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_forms() {
+    fn expands_every_syntax() {
         let variables = Variables::from([("A".into(), "a$B".into()), ("EMPTY".into(), String::new())]);
         for (text, wanted) in [
             ("$A-${A}_", Some("a$B-a$B_")),

@@ -1,6 +1,6 @@
 //! Parses YAML into a tree, expanding aliases and `<<` merge keys.
 
-use crate::node::{File, Merging, Node, Place, Result, Value};
+use crate::node::{ComposeFile, MergeMode, Node, Result, SourceLocation, Value};
 use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ const TREE_BYTES_MAX: usize = 16 << 20;
 const DEPTH_MAX: usize = 32;
 
 /// Parses a file into its non-empty YAML documents.
-pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
-    let place = |marker: &Marker| Place {
+pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>> {
+    let place = |marker: &Marker| SourceLocation {
         file: Arc::clone(file),
         line: marker.line(),
         column: marker.col() + 1,
@@ -23,11 +23,11 @@ pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
         let (event, span) = event.map_err(|error| {
             let place = place(error.marker());
             match tab_near(&place, text) {
-                Some(tab) => tab.remark("this line is indented with a tab; YAML allows only spaces"),
-                None => place.remark(format!("invalid YAML: {}", error.info())),
+                Some(tab) => tab.diagnostic("this line is indented with a tab; YAML allows only spaces"),
+                None => place.diagnostic(format!("invalid YAML: {}", error.info())),
             }
         })?;
-        builder.take_in(&event, place(&span.start))?;
+        builder.handle_event(&event, place(&span.start))?;
     }
     builder.documents.retain(|document| !document.is_null());
     builder.documents.iter_mut().try_for_each(|document| name_fields(document, "", 0))?;
@@ -36,25 +36,25 @@ pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
 
 /// Finds a tab in the indentation of the error's line or the next one, since the parser may report the value
 /// before the tab.
-fn tab_near(place: &Place, text: &str) -> Option<Place> {
+fn tab_near(place: &SourceLocation, text: &str) -> Option<SourceLocation> {
     let mut lines = text.lines().zip(1..).skip(place.line.saturating_sub(1)).take(2);
     lines.find_map(|(text, line)| {
         let at = text.chars().take_while(|c| c.is_whitespace()).position(|c| c == '\t')?;
-        Some(Place { line, column: at + 1, ..place.clone() })
+        Some(SourceLocation { line, column: at + 1, ..place.clone() })
     })
 }
 
 #[derive(Default)]
 struct Builder {
     documents: Vec<Node>,
-    open: Vec<Open>,
+    open: Vec<PartialNode>,
     /// Anchored values and their sizes in bytes, by anchor ID.
     anchors: BTreeMap<usize, (Node, usize)>,
     bytes: usize,
 }
 
 /// A YAML value that is still being parsed.
-struct Open {
+struct PartialNode {
     node: Node,
     /// The items of a list, or the alternating keys and values of a map.
     children: Vec<Node>,
@@ -63,14 +63,14 @@ struct Open {
 }
 
 impl Builder {
-    fn take_in(&mut self, event: &Event<'_>, place: Place) -> Result {
+    fn handle_event(&mut self, event: &Event<'_>, location: SourceLocation) -> Result {
         let (value, bytes) = match event {
             Event::Scalar(text, style, ..) => (scalar(text, *style), text.len()),
             Event::Alias(anchor) => {
                 let (node, bytes) = self
                     .anchors
                     .get(anchor)
-                    .ok_or_else(|| place.remark("an alias cannot appear inside its own anchor"))?;
+                    .ok_or_else(|| location.diagnostic("an alias cannot appear inside its own anchor"))?;
                 (node.value.clone(), *bytes)
             }
             Event::SequenceStart(..) => (Value::List(Vec::new()), 0),
@@ -81,15 +81,17 @@ impl Builder {
         let bytes_before = self.bytes;
         self.bytes += bytes + size_of::<Node>();
         if self.bytes > TREE_BYTES_MAX || self.open.len() > DEPTH_MAX {
-            return Err(place.remark("file is too large or too deeply nested after expanding aliases"));
+            return Err(location.diagnostic("file is too large or too deeply nested after expanding aliases"));
         }
-        let node = Node { value, merging: merging(event.tag(), &place)?, place };
-        self.open.push(Open { node, children: Vec::new(), anchor: event.anchor_id(), bytes_before });
+        let node = Node { value, merging: merging(event.tag(), &location)?, location };
+        self.open.push(PartialNode { node, children: Vec::new(), anchor: event.anchor_id(), bytes_before });
         if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
     }
 
     fn close(&mut self) -> Result {
-        let Some(Open { mut node, children, anchor, bytes_before }) = self.open.pop() else { return Ok(()) };
+        let Some(PartialNode { mut node, children, anchor, bytes_before }) = self.open.pop() else {
+            return Ok(());
+        };
         match &mut node.value {
             Value::List(items) => items.extend(children),
             Value::Map(entries) => entries.extend(paired(children)?),
@@ -111,12 +113,12 @@ fn scalar(text: &str, style: ScalarStyle) -> Value {
     }
 }
 
-fn merging(tag: Option<&Tag>, place: &Place) -> Result<Merging> {
+fn merging(tag: Option<&Tag>, place: &SourceLocation) -> Result<MergeMode> {
     match tag.filter(|tag| tag.handle() == "!").map(Tag::suffix) {
-        None => Ok(Merging::Merge),
-        Some("reset") => Ok(Merging::Reset),
-        Some("override") => Ok(Merging::Override),
-        Some(_) => Err(place.remark("unknown tag; quote strings that start with !")),
+        None => Ok(MergeMode::Merge),
+        Some("reset") => Ok(MergeMode::Reset),
+        Some("override") => Ok(MergeMode::Override),
+        Some(_) => Err(place.diagnostic("unknown tag; quote strings that start with !")),
     }
 }
 
@@ -131,10 +133,10 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
             for map in value.items().unwrap_or(std::slice::from_ref(&value)) {
                 inherited.extend_from_slice(map.entries()?);
             }
-        } else if let Some(first) = lines.insert(name.clone(), key.place.line) {
-            return Err(key.remark(format!("duplicate key {name:?}, first defined on line {first}")));
+        } else if let Some(first) = lines.insert(name.clone(), key.location.line) {
+            return Err(key.diagnostic(format!("duplicate key {name:?}, first defined on line {first}")));
         } else {
-            entries.push((name, Node { place: key.place, ..value }));
+            entries.push((name, Node { location: key.location, ..value }));
         }
     }
     entries.extend(inherited.into_iter().filter(|(name, _)| lines.insert(name.clone(), 0).is_none()));
@@ -143,10 +145,10 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
 
 fn name_fields(node: &mut Node, field: &str, depth: usize) -> Result {
     const FIELD_CHARS_MAX: usize = 200;
-    node.place.field = field.trim_start_matches('.').chars().take(FIELD_CHARS_MAX).collect();
-    let field = &node.place.field;
+    node.location.field = field.trim_start_matches('.').chars().take(FIELD_CHARS_MAX).collect();
+    let field = &node.location.field;
     match &mut node.value {
-        _ if depth > DEPTH_MAX => Err(node.place.remark("value is nested too deeply")),
+        _ if depth > DEPTH_MAX => Err(node.location.diagnostic("value is nested too deeply")),
         Value::List(items) => items
             .iter_mut()
             .zip(0..)

@@ -2,15 +2,15 @@
 //! checks that objects belong to the project.
 
 use crate::client::Client;
-use crate::cmd::image::build::{Build, build};
+use crate::cmd::image::build::{BuildOptions, build};
 use crate::cmd::request_id;
-use crate::manifest::{Manifests, Problem, Problems, SecretDocument};
-use crate::object::{self, Kind, Object};
-use crate::output::Out;
-use crate::wait::{Wanted, until_ready, until_started};
+use crate::manifest::{ManifestProblem, ManifestProblems, Manifests, SecretDocument};
+use crate::object::{self, Object, ObjectKind};
+use crate::output::Printer;
+use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
 use anyhow::Context;
-use dray_compose::{Condition, PROJECT_LABEL, Project};
-use dray_model::image::{PullPolicy, normalised, pinned};
+use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
+use dray_model::image::{PullPolicy, normalized, pinned};
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{ApplyWorkloadResponse, Image, RestartWorkloadRequest};
 use std::collections::BTreeSet;
@@ -18,12 +18,12 @@ use std::io::Write;
 
 /// Selects which of a Compose project's images are built.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Building {
+pub(crate) enum BuildPolicy {
     /// Build nothing, for dry runs and diffs.
-    Nothing,
+    Never,
     /// Build only the images that the cluster doesn't have.
-    Missing,
-    All,
+    IfMissing,
+    Always,
 }
 
 /// Checks ownership, prints the Compose project's warnings and builds its images. Does nothing without a
@@ -31,16 +31,16 @@ pub(crate) enum Building {
 pub(crate) async fn prepare(
     client: &Client,
     manifests: &mut Manifests,
-    building: Building,
-    out: &mut Out,
+    policy: BuildPolicy,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
     check_owner(client, manifests, out).await?;
-    project.notes.iter().for_each(|note| out.warning(note));
+    project.warnings.iter().for_each(|note| out.warning(note));
     let mut done = BTreeSet::new();
     for wanted in project.builds.iter().filter(|wanted| done.insert(&wanted.image)) {
         let image =
-            ensure_image(client, wanted, building, out).await.with_context(|| wanted.place.to_string())?;
+            ensure_image(client, wanted, policy, out).await.with_context(|| wanted.location.to_string())?;
         let containers = manifests
             .workloads
             .iter_mut()
@@ -59,15 +59,19 @@ pub(crate) async fn prepare(
 
 /// Rejects a project whose object names are used by objects outside it. Warns about orphaned workloads, which
 /// are no longer in the project's files.
-pub(crate) async fn check_owner(client: &Client, manifests: &Manifests, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) async fn check_owner(
+    client: &Client,
+    manifests: &Manifests,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
     check_secrets(client, project, &manifests.secrets).await?;
     let mut problems = Vec::new();
-    for object in object::list(client, Kind::Workload, "").await? {
+    for object in object::list(client, ObjectKind::Workload, "").await? {
         let Object::Workload(existing) = object else { continue };
         let (name, is_own) = (&existing.name, existing.labels.get(PROJECT_LABEL) == Some(&project.name));
         match project.workload(name) {
-            Some(wanted) if !is_own => problems.push(Problem::in_compose(
+            Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
                 wanted.manifest.origin(""),
                 &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
             )),
@@ -77,12 +81,12 @@ pub(crate) async fn check_owner(client: &Client, manifests: &Manifests, out: &mu
             Some(_) | None => {}
         }
     }
-    if problems.is_empty() { Ok(()) } else { Err(Problems(problems).into()) }
+    if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
 async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocument]) -> anyhow::Result<()> {
     for SecretDocument { id, .. } in secrets {
-        let existing = match object::get(client, Kind::of_secret(id.kind), &id.name).await {
+        let existing = match object::get(client, ObjectKind::of_secret(id.kind), &id.name).await {
             Err(error) if error.code() == Some(tonic::Code::NotFound) => continue,
             existing => existing?,
         };
@@ -95,20 +99,22 @@ async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocu
 }
 
 /// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied so far.
-pub(crate) async fn wait_for_needs(
+pub(crate) async fn wait_for_dependencies(
     client: &Client,
     workload: &dray_compose::Workload,
     applied: &[ApplyWorkloadResponse],
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let name = workload.manifest.name();
-    for need in &workload.needs {
+    for need in &workload.depends_on {
         let mut others = applied.iter().filter_map(|response| response.workload.as_ref());
         let Some(other) = others.find(|other| other.name == need.workload) else { continue };
         let met = match need.condition {
-            Condition::Started => until_started(client, Wanted::of(other), out).await,
-            Condition::Healthy | Condition::Completed => {
-                until_ready(client, vec![Wanted::just_ready(other)], out).await
+            DependencyCondition::Started => {
+                wait_until_started(client, WaitGoal::for_workload(other), out).await
+            }
+            DependencyCondition::Healthy | DependencyCondition::Completed => {
+                wait_until_ready(client, vec![WaitGoal::ready_once(other)], out).await
             }
         };
         match met {
@@ -130,7 +136,7 @@ pub(crate) async fn wait_for_needs(
 pub(crate) async fn retry_failed(
     client: &Client,
     response: &mut ApplyWorkloadResponse,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(job) = &mut response.workload else { return Ok(()) };
     if job.runs.iter().any(|run| run.number == job.revision && !run.failure.is_empty()) {
@@ -145,7 +151,7 @@ pub(crate) async fn retry_failed(
 
 /// Whether a warning is expected for a Compose project, whose `allowFrom` lists may name workloads that are
 /// applied later.
-pub(crate) fn is_expected(warning: &str, response: &ApplyWorkloadResponse) -> bool {
+pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
     response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
         && warning.starts_with("allowFrom: there is no workload")
 }
@@ -154,25 +160,31 @@ pub(crate) fn is_expected(warning: &str, response: &ApplyWorkloadResponse) -> bo
 /// building is disabled.
 async fn ensure_image(
     client: &Client,
-    wanted: &dray_compose::Build,
-    building: Building,
-    out: &mut Out,
+    wanted: &dray_compose::ImageBuild,
+    policy: BuildPolicy,
+    out: &mut Printer,
 ) -> anyhow::Result<Option<Image>> {
-    let name = normalised(&wanted.image);
-    let known = object::list(client, Kind::Image, "").await?.into_iter().find_map(|object| match object {
-        Object::Image(image) if image.reference == name => Some(image),
-        _ => None,
-    });
-    if known.is_some() && building != Building::All && !wanted.always {
+    let name = normalized(&wanted.image);
+    let known =
+        object::list(client, ObjectKind::Image, "").await?.into_iter().find_map(|object| match object {
+            Object::Image(image) if image.reference == name => Some(image),
+            _ => None,
+        });
+    if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
         return Ok(known);
     }
-    if building == Building::Nothing {
+    if policy == BuildPolicy::Never {
         out.note(format_args!("image/{name} would be built"));
         return Ok(known);
     }
     out.note(format_args!("building image/{name}"));
-    let inline = wanted.inline.as_deref().map(temporary_file).transpose().context("failed to write the inline Dockerfile")?;
-    let order = Build {
+    let inline = wanted
+        .inline
+        .as_deref()
+        .map(temporary_file)
+        .transpose()
+        .context("failed to write the inline Dockerfile")?;
+    let options = BuildOptions {
         context: wanted.context.clone(),
         dockerfile: inline.as_ref().map(|file| file.path().into()).or_else(|| wanted.dockerfile.clone()),
         args: wanted.args.iter().map(|(name, value)| format!("{name}={value}")).collect(),
@@ -180,7 +192,7 @@ async fn ensure_image(
         name,
         options: Vec::new(),
     };
-    build(client, &order, out).await.map(Some)
+    build(client, &options, out).await.map(Some)
 }
 
 fn temporary_file(text: &str) -> std::io::Result<tempfile::NamedTempFile> {

@@ -13,10 +13,10 @@
 
 use crate::client::Client;
 use crate::cmd::{delete, volume};
-use crate::manifest::Document;
-use crate::object::{self, Kind, Target};
-use crate::output::Out;
-use crate::wait::within;
+use crate::manifest::WorkloadDocument;
+use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::wait::with_timeout;
 use anyhow::{Context, bail};
 use dray_model::VolumeId;
 use dray_proto::v1::Volume;
@@ -27,7 +27,7 @@ type Mounts<'a> = (&'a str, Vec<&'a str>);
 
 /// The reassignment of a volume to another workload.
 #[derive(Debug, PartialEq)]
-pub(super) struct Handover {
+pub(super) struct VolumeHandover {
     from: VolumeId,
     to: VolumeId,
     /// The node that will hold all volumes of the receiving task.
@@ -38,9 +38,9 @@ pub(super) struct Handover {
 pub(super) async fn plan(
     client: &Client,
     project: &str,
-    documents: &[Document],
-    out: &mut Out,
-) -> anyhow::Result<Vec<Handover>> {
+    documents: &[WorkloadDocument],
+    out: &mut Printer,
+) -> anyhow::Result<Vec<VolumeHandover>> {
     let wanted: Vec<Mounts<'_>> = documents
         .iter()
         .map(|document| {
@@ -50,10 +50,12 @@ pub(super) async fn plan(
         .collect();
     let existing = volume::list(client).await?;
     let handovers = plan_handovers(project, &wanted, &existing)?;
-    for Handover { from, to, .. } in &handovers {
-        out.note(format_args!("volume/{from} will be reassigned to {to}; both workloads will be stopped first"));
+    for VolumeHandover { from, to, .. } in &handovers {
+        out.note(format_args!(
+            "volume/{from} will be reassigned to {to}; both workloads will be stopped first"
+        ));
     }
-    for Document { manifest, .. } in documents {
+    for WorkloadDocument { manifest, .. } in documents {
         for wanted in manifest.spec.0.template.volumes() {
             let name = format!("{}-0/{}", manifest.metadata.name, wanted.name);
             let is_there = existing.iter().any(|one| one.name == name)
@@ -73,7 +75,7 @@ fn plan_handovers(
     project: &str,
     wanted: &[Mounts<'_>],
     existing: &[Volume],
-) -> anyhow::Result<Vec<Handover>> {
+) -> anyhow::Result<Vec<VolumeHandover>> {
     let all: Vec<(VolumeId, &Volume)> =
         existing.iter().filter_map(|one| Some((one.name.parse().ok()?, one))).collect();
     let is_mounted = |id: &VolumeId| {
@@ -82,7 +84,7 @@ fn plan_handovers(
         })
     };
     let is_stranded = |(id, volume): &&(VolumeId, &Volume)| volume.project == project && !is_mounted(id);
-    let mut handovers: Vec<Handover> = Vec::new();
+    let mut handovers: Vec<VolumeHandover> = Vec::new();
     for (from, volume) in all.iter().filter(is_stranded) {
         let Some((workload, _)) = wanted.iter().find(|(_, names)| names.contains(&from.name.as_str())) else {
             continue;
@@ -100,33 +102,39 @@ fn plan_handovers(
         }
         let own = all
             .iter()
-            .find(|(id, _)| id.task == to.task && !id.is_left_behind())
+            .find(|(id, _)| id.task == to.task && !id.is_detached())
             .map(|(_, own)| own.node.as_str());
         let chosen = handovers.iter().find(|other| other.to.task == to.task).map(|other| other.node.as_str());
         let node = own.or(chosen).unwrap_or(&volume.node).to_owned();
-        handovers.push(Handover { from: from.clone(), to, node });
+        handovers.push(VolumeHandover { from: from.clone(), to, node });
     }
     Ok(handovers)
 }
 
 /// Deletes the workloads that lose or gain a volume, then reassigns the volumes. The caller applies the
 /// project afterwards.
-pub(super) async fn perform(client: &Client, handovers: &[Handover], out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn perform(
+    client: &Client,
+    handovers: &[VolumeHandover],
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let involved: BTreeSet<&str> =
         handovers.iter().flat_map(|one| [&one.from, &one.to]).map(|id| id.task.workload.as_str()).collect();
     if involved.is_empty() {
         return Ok(());
     }
     let workloads =
-        object::list(client, Kind::Workload, "").await?.into_iter().map(|workload| workload.name());
-    let target = Target {
-        kind: Kind::Workload,
+        object::list(client, ObjectKind::Workload, "").await?.into_iter().map(|workload| workload.name());
+    let target = ObjectSelection {
+        kind: ObjectKind::Workload,
         names: workloads.filter(|name| involved.contains(name.as_str())).collect(),
     };
     if !target.names.is_empty() {
-        delete::quietly(client, &target, delete::How::default()).await?;
-        within(client, "waiting for the tasks to stop", out, async |out| delete::until_gone(client, &target, out).await)
-            .await?;
+        delete::delete_quietly(client, &target, delete::DeleteOptions::default()).await?;
+        with_timeout(client, "waiting for the tasks to stop", out, async |out| {
+            delete::wait_until_deleted(client, &target, out).await
+        })
+        .await?;
     }
     for handover in handovers {
         hand_over(client, handover, out).await.with_context(|| {
@@ -141,8 +149,8 @@ pub(super) async fn perform(client: &Client, handovers: &[Handover], out: &mut O
 
 async fn hand_over(
     client: &Client,
-    Handover { from, to, node }: &Handover,
-    out: &mut Out,
+    VolumeHandover { from, to, node }: &VolumeHandover,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let from = from.to_string();
     // Query the location again: moving an earlier volume also moves the rest of its consistency group.
@@ -166,12 +174,12 @@ mod tests {
         let wanted: Vec<Mounts<'_>> =
             wanted.iter().map(|(workload, names)| (*workload, names.to_vec())).collect();
         let planned = plan_handovers("shop", &wanted, &existing.iter().map(volume).collect::<Vec<_>>());
-        let show = |one: &Handover| format!("{} {}@{}", one.from, one.to, one.node);
+        let show = |one: &VolumeHandover| format!("{} {}@{}", one.from, one.to, one.node);
         planned.map(|all| all.iter().map(show).collect()).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_volume_follows_its_name_within_the_project() {
+    fn volumes_follow_renamed_merged_and_split_services() {
         let renamed = check(&[("web", &["up"])], &["app-0/up@n1", "app-0/up.1@n2", "blog-0/up@n2!"]);
         assert_eq!(renamed.unwrap(), ["app-0/up web-0/up@n1"]);
         let joined = check(&[("db", &["data", "up"])], &["app-0/up@n1", "db-0/data@n2"]);
@@ -183,10 +191,12 @@ mod tests {
     }
 
     #[test]
-    fn no_volume_is_replaced_or_chosen_by_chance() {
+    fn never_replaces_or_guesses_a_volume() {
         assert!(check(&[("web", &["up"])], &["app-0/up@n1", "web-0/up@n1"]).unwrap().is_empty());
         assert!(
-            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"]).unwrap_err().contains("two volumes named up")
+            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"])
+                .unwrap_err()
+                .contains("two volumes named up")
         );
     }
 }

@@ -9,7 +9,7 @@ pub(super) struct DetachKeys {
     pub(super) text: String,
     keys: Vec<u8>,
     /// The prefix of the sequence typed so far, held back until later input completes or breaks the match.
-    begun: Vec<u8>,
+    pending: Vec<u8>,
 }
 
 impl FromStr for DetachKeys {
@@ -19,7 +19,7 @@ impl FromStr for DetachKeys {
         Ok(DetachKeys {
             text: text.into(),
             keys: text.split(',').map(key).collect::<Result<_, _>>()?,
-            begun: Vec::new(),
+            pending: Vec::new(),
         })
     }
 }
@@ -28,7 +28,9 @@ fn key(name: &str) -> Result<u8, String> {
     match (name.as_bytes(), name.to_ascii_uppercase().strip_prefix("CTRL-").map(str::as_bytes)) {
         ([plain], _) => Ok(*plain),
         (_, Some([letter @ b'@'..=b'_'])) => Ok(letter - b'@'),
-        _ => Err(format!("invalid key {name:?}: must be a single character, or ctrl- followed by a letter or one of @[\\]^_")),
+        _ => Err(format!(
+            "invalid key {name:?}: must be a single character, or ctrl- followed by a letter or one of @[\\]^_"
+        )),
     }
 }
 
@@ -37,11 +39,11 @@ impl DetachKeys {
     pub(super) fn filter(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::new();
         for byte in typed {
-            self.begun.push(*byte);
-            while !self.keys.starts_with(&self.begun) {
-                passed.push(self.begun.remove(0));
+            self.pending.push(*byte);
+            while !self.keys.starts_with(&self.pending) {
+                passed.push(self.pending.remove(0));
             }
-            if self.begun == self.keys {
+            if self.pending == self.keys {
                 return (passed, true);
             }
         }
@@ -54,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_sequence_is_kept_from_the_container() {
+    fn only_complete_sequence_detaches() {
         for (keys, pieces, expected, detached) in [
             ("ctrl-p,ctrl-q", &["ls\x10\x11more"][..], "ls", true),
             ("ctrl-p,ctrl-q", &["\x10", "\x11"], "", true),

@@ -2,14 +2,14 @@
 
 use super::show;
 use crate::client::Client;
-use crate::cmd::{INTERRUPTED, request_id};
-use crate::object::{Kind, Object, bare, figures};
+use crate::cmd::{EXIT_INTERRUPTED, request_id};
+use crate::object::{Object, ObjectKind, bare_name, checkpoint_stats};
 use crate::output::migration::reason;
-use crate::output::progress::Waiting;
-use crate::output::{Format, Out};
+use crate::output::progress::Spinner;
+use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
-use crate::wait::{unless_interrupted, within};
-use crate::watch::{Change, Watch};
+use crate::wait::{unless_interrupted, with_timeout};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
 use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
@@ -57,11 +57,11 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl checkpoint create`.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let begun = begin(args, client).await?;
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let begun = start(args, client).await?;
     if args.dry_run || !args.wait.is_enabled() {
         let how = if args.dry_run { "can be created" } else { "started" };
-        if args.output.is_for_people() {
+        if args.output.is_human_readable() {
             let (name, task, node) = (&begun.name, task(&begun), &begun.node);
             // The name in a dry-run response isn't the one that a real checkpoint would get.
             let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
@@ -74,12 +74,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     follow(args, &begun, client, out).await
 }
 
-async fn begin(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
+async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
     let request = CreateCheckpointRequest {
-        task: bare(Kind::Task, &args.task)?,
-        name: bare(Kind::Checkpoint, &args.name)?,
+        task: bare_name(ObjectKind::Task, &args.task)?,
+        name: bare_name(ObjectKind::Checkpoint, &args.name)?,
         leave_running: args.leave_running,
-        base: bare(Kind::Checkpoint, &args.base)?,
+        base: bare_name(ObjectKind::Checkpoint, &args.base)?,
         request_id: request_id(),
         validate_only: args.dry_run,
     };
@@ -87,16 +87,23 @@ async fn begin(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
     Ok(client.call(create).await?)
 }
 
-async fn follow(args: &Args, begun: &Checkpoint, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn follow(
+    args: &Args,
+    begun: &Checkpoint,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let name = &begun.name;
     let what = format!("waiting for checkpoint/{name} (still in progress)");
-    let over = within(client, &what, out, async |out| until_over(client, begun, out).await);
+    let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, begun, out).await);
     let Some(ended) = unless_interrupted(over).await? else {
-        out.note(format_args!("checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {name}`"));
-        return Ok(ExitCode::from(INTERRUPTED));
+        out.note(format_args!(
+            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {name}`"
+        ));
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let failed = ended.phase() == CheckpointPhase::Failed;
-    if args.output.is_for_people() {
+    if args.output.is_human_readable() {
         summary(out, &ended)?
     } else {
         show(ended, args.output, out)?
@@ -105,29 +112,33 @@ async fn follow(args: &Args, begun: &Checkpoint, client: &Client, out: &mut Out)
 }
 
 /// Shows progress until the checkpoint is ready or has failed.
-async fn until_over(client: &Client, begun: &Checkpoint, out: &mut Out) -> anyhow::Result<Checkpoint> {
-    let mut watch = Watch::open(client, Kind::Checkpoint, "").await?;
-    let mut waiting = Waiting::new(out);
+async fn wait_until_finished(
+    client: &Client,
+    begun: &Checkpoint,
+    out: &mut Printer,
+) -> anyhow::Result<Checkpoint> {
+    let mut watch = Watch::open(client, ObjectKind::Checkpoint, "").await?;
+    let mut waiting = Spinner::new(out);
     let (mut seen, gone) = (false, || anyhow::anyhow!("checkpoint/{} was deleted", begun.name));
     loop {
         match watch.next().await.context("failed to watch the checkpoint")? {
-            Change::Now(Object::Checkpoint(checkpoint)) if checkpoint.name == begun.name => {
+            WatchEvent::Updated(Object::Checkpoint(checkpoint)) if checkpoint.name == begun.name => {
                 seen = true;
-                match doing(&checkpoint) {
-                    Some(text) => waiting.say(out, text),
+                match progress_message(&checkpoint) {
+                    Some(text) => waiting.set_message(out, text),
                     None => return Ok(checkpoint),
                 }
             }
-            Change::Removed(object) if object.name() == begun.name => return Err(gone()),
-            Change::Synced if !seen => return Err(gone()),
-            Change::Restarted => seen = false,
-            Change::Now(_) | Change::Removed(_) | Change::Synced => {}
+            WatchEvent::Removed(object) if object.name() == begun.name => return Err(gone()),
+            WatchEvent::Synced if !seen => return Err(gone()),
+            WatchEvent::Restarted => seen = false,
+            WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced => {}
         }
     }
 }
 
 /// Returns a progress message for the checkpoint, or `None` once it is ready or has failed.
-fn doing(checkpoint: &Checkpoint) -> Option<String> {
+fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
     match checkpoint.phase() {
         CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
             let (name, node) = (&checkpoint.name, &checkpoint.node);
@@ -137,17 +148,19 @@ fn doing(checkpoint: &Checkpoint) -> Option<String> {
     }
 }
 
-fn summary(out: &mut Out, checkpoint: &Checkpoint) -> anyhow::Result<()> {
+fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     let Checkpoint { name, node, failure, .. } = checkpoint;
     let task = task(checkpoint);
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
         if failure.lines().nth(1).is_some() {
-            out.note(format_args!("run `clusterctl describe checkpoint {name}` to see the end of the CRIU log"));
+            out.note(format_args!(
+                "run `clusterctl describe checkpoint {name}` to see the end of the CRIU log"
+            ));
         }
         return Ok(());
     }
-    out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", figures(checkpoint)))?;
+    out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", checkpoint_stats(checkpoint)))?;
     if !checkpoint.leave_running {
         out.note(format_args!("{task} is stopped; to resume it, run `clusterctl checkpoint restore {name}`"));
     }

@@ -1,12 +1,12 @@
 //! `checkpoint export` and `checkpoint import`: transfer checkpoints to and from local files.
 
 use super::show;
-use crate::client::{Client, Patience};
-use crate::error::{CallError, Usage};
-use crate::output::progress::{Receiving, Sending};
+use crate::client::{Client, RetryPolicy};
+use crate::error::{CallError, UsageError};
+use crate::output::progress::{DownloadProgress, UploadProgress};
 use crate::output::text::bytes;
-use crate::output::{Format, Out};
-use crate::stream::upload::{Sent, pieces};
+use crate::output::{Format, Printer};
+use crate::stream::upload::{ProgressCallback, file_chunks};
 use anyhow::Context;
 use dray_model::ids::is_label;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
@@ -20,24 +20,25 @@ use tokio::io::AsyncWriteExt;
 use tonic::Streaming;
 
 /// Maximum size of a gRPC message in the export stream.
-const MESSAGE_MAX: usize = 16 << 20;
-const ENDING: &str = "ckpt";
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
+const CHECKPOINT_EXTENSION: &str = "ckpt";
 
 /// Exports a checkpoint to a temporary file, and renames the file into place once it is complete.
 pub(super) async fn export(
     client: &Client,
     name: &str,
     path: Option<&Path>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let path = path.map_or_else(|| PathBuf::from(format!("{name}.{ENDING}")), Path::to_path_buf);
+    let path =
+        path.map_or_else(|| PathBuf::from(format!("{name}.{CHECKPOINT_EXTENSION}")), Path::to_path_buf);
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
     let request = || GetRequest { name: name.to_owned() };
     let open = async |channel| {
-        CheckpointsClient::new(channel).max_decoding_message_size(MESSAGE_MAX).export(request()).await
+        CheckpointsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).export(request()).await
     };
     // No timeout: the node may have to assemble the file first.
-    let chunks = client.call_with(Patience::Short, None, open).await?;
+    let chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
     let part = PathBuf::from(format!("{}.part-{}", path.display(), std::process::id()));
     let size = match receive(chunks, &part, out).await {
         Ok(size) => size,
@@ -53,16 +54,16 @@ pub(super) async fn export(
 
 /// Writes the chunks to a file with mode 0600, because task memory may contain secrets. Returns the size in
 /// bytes.
-async fn receive(mut chunks: Streaming<CheckpointChunk>, path: &Path, out: &Out) -> anyhow::Result<u64> {
+async fn receive(mut chunks: Streaming<CheckpointChunk>, path: &Path, out: &Printer) -> anyhow::Result<u64> {
     let writing = || format!("failed to write {}", path.display());
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).await;
     let mut file = file.with_context(writing)?;
-    let receiving = Receiving::new(out);
+    let receiving = DownloadProgress::new(out);
     let mut size = 0;
     while let Some(chunk) = chunks.message().await.map_err(|status| CallError::Refused(status.into()))? {
         file.write_all(&chunk.data).await.with_context(writing)?;
         size += chunk.data.len() as u64;
-        receiving.say(size);
+        receiving.set_received(size);
     }
     file.sync_all().await.with_context(writing)?;
     anyhow::ensure!(size > 0, "the scheduler sent an empty file");
@@ -76,16 +77,16 @@ pub(super) async fn import(
     path: &Path,
     name: Option<&str>,
     format: Format,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name = name.map_or_else(|| name_of(path), |name| Ok(name.to_owned()))?;
+    let name = name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?;
     let reading = || format!("failed to read {}", path.display());
     let about = std::fs::metadata(path).with_context(reading)?;
     anyhow::ensure!(about.is_file(), "{} is not a regular file", path.display());
     anyhow::ensure!(about.len() > 0, "{} is empty", path.display());
     std::fs::File::open(path).with_context(reading)?;
     let checkpoint = send(client, path, &name, about.len(), out).await?;
-    if !format.is_for_people() {
+    if !format.is_human_readable() {
         return show(checkpoint, format, out);
     }
     let size = bytes(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes));
@@ -94,22 +95,30 @@ pub(super) async fn import(
 }
 
 /// Derives a checkpoint name from a file name: `redis-0-57` for `redis-0-57.ckpt`.
-fn name_of(path: &Path) -> Result<String, Usage> {
+fn name_from_path(path: &Path) -> Result<String, UsageError> {
     let stem = path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_label(stem));
-    let unusable = || Usage(format!("cannot derive a valid checkpoint name from {}; specify --name", path.display()));
+    let unusable = || {
+        UsageError(format!("cannot derive a valid checkpoint name from {}; specify --name", path.display()))
+    };
     stem.map(str::to_owned).ok_or_else(unusable)
 }
 
-async fn send(client: &Client, path: &Path, name: &str, size: u64, out: &Out) -> anyhow::Result<Checkpoint> {
-    let sending = Sending::new(out, size);
-    let sent: Sent = Arc::new(sending.counter());
-    let unread = Unread::default();
+async fn send(
+    client: &Client,
+    path: &Path,
+    name: &str,
+    size: u64,
+    out: &Printer,
+) -> anyhow::Result<Checkpoint> {
+    let sending = UploadProgress::new(out, size);
+    let sent: ProgressCallback = Arc::new(sending.counter());
+    let read_error = ReadErrorSlot::default();
     let send = async |channel| {
-        let messages = messages(name, File::open(path).await?, Arc::clone(&sent), unread.clone());
+        let messages = messages(name, File::open(path).await?, Arc::clone(&sent), read_error.clone());
         CheckpointsClient::new(channel).import(messages).await
     };
-    let imported = client.call_with(Patience::Short, None, send).await;
-    if let Some(error) = unread.take() {
+    let imported = client.call_with(RetryPolicy::FailFast, None, send).await;
+    if let Some(error) = read_error.take() {
         return Err(error).with_context(|| format!("failed to read {}", path.display()));
     }
     imported.with_context(|| format!("failed to import {}", path.display()))
@@ -117,9 +126,9 @@ async fn send(client: &Client, path: &Path, name: &str, size: u64, out: &Out) ->
 
 /// Shared slot for the read error that ended an upload stream.
 #[derive(Clone, Default)]
-struct Unread(Arc<Mutex<Option<std::io::Error>>>);
+struct ReadErrorSlot(Arc<Mutex<Option<std::io::Error>>>);
 
-impl Unread {
+impl ReadErrorSlot {
     fn take(&self) -> Option<std::io::Error> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -133,12 +142,12 @@ impl Unread {
 fn messages(
     name: &str,
     file: File,
-    sent: Sent,
-    unread: Unread,
+    sent: ProgressCallback,
+    read_error: ReadErrorSlot,
 ) -> impl Stream<Item = ImportCheckpointRequest> + Send + 'static {
     let message = |message| ImportCheckpointRequest { message: Some(message) };
     let begin = futures::stream::once(std::future::ready(message(Message::Name(name.to_owned()))));
-    let chunks = pieces(file, sent, move |error| unread.set(error));
+    let chunks = file_chunks(file, sent, move |error| read_error.set(error));
     begin.chain(chunks.map(move |chunk| message(Message::Chunk(chunk))))
 }
 
@@ -147,9 +156,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_s_name_is_a_checkpoint_s_if_it_can_be_one() {
-        assert_eq!(name_of(Path::new("/backup/redis-0-57.ckpt")).unwrap(), "redis-0-57");
-        assert!(name_of(Path::new("Redis copy.ckpt")).is_err());
-        assert!(name_of(Path::new("..")).is_err());
+    fn name_defaults_to_valid_file_stem() {
+        assert_eq!(name_from_path(Path::new("/backup/redis-0-57.ckpt")).unwrap(), "redis-0-57");
+        assert!(name_from_path(Path::new("Redis copy.ckpt")).is_err());
+        assert!(name_from_path(Path::new("..")).is_err());
     }
 }

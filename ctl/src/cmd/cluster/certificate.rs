@@ -1,16 +1,16 @@
 //! `cluster init` and `cluster certificate`: create the cluster's certificate authority (CA) and issue
 //! certificates for schedulers, nodes and users. Both work on local files and need no scheduler.
 
-use crate::output::Out;
+use crate::output::Printer;
 use dray_model::NodeName;
-use dray_proto::authority::{Authority, Holder};
+use dray_proto::authority::{Authority, CertificateSubject};
 use dray_proto::tls::Peer;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// Default for `--dir`: the directory that holds the CA and the issued certificates.
-const DEFAULT_DIR: &str = "dray-authority";
+const DEFAULT_AUTHORITY_DIR: &str = "dray-authority";
 
 const INIT_EXAMPLES: &str = "\
 Examples:
@@ -27,9 +27,9 @@ Examples:
 
 /// The `--dir` option shared by `cluster init` and `cluster certificate`.
 #[derive(Debug, Clone, clap::Args)]
-struct Place {
+struct AuthorityDirArgs {
     /// Directory for the CA (ca/) and the certificates (scheduler/ID, node/NAME, user/NAME)
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_AUTHORITY_DIR)]
     dir: PathBuf,
 }
 
@@ -37,14 +37,14 @@ struct Place {
 #[command(after_help = INIT_EXAMPLES)]
 pub(crate) struct InitArgs {
     #[command(flatten)]
-    place: Place,
+    authority: AuthorityDirArgs,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = CERTIFICATE_EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    place: Place,
+    authority: AuthorityDirArgs,
     #[command(flatten)]
     holder: HolderArgs,
     /// IP address at which the scheduler or node is reachable (repeatable)
@@ -63,7 +63,7 @@ struct HolderArgs {
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
     /// Issue a client certificate for this user or application
-    #[arg(long, value_name = "NAME", value_parser = user_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_user_name)]
     user: Option<String>,
 }
 
@@ -78,23 +78,23 @@ impl HolderArgs {
 }
 
 /// Runs `clusterctl cluster init`. An existing CA is kept.
-pub(crate) fn init(args: &InitArgs, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let dir = &args.place.dir;
+pub(crate) fn init(args: &InitArgs, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let dir = &args.authority.dir;
     let authority = Authority::ensure(&dir.join("ca"))?;
     authority.ensure_secrets_key()?;
-    let admin = Holder { peer: Peer::User("admin".to_owned()), addresses: Vec::new() };
-    authority.ensure_issued(&admin, &place_of(&admin.peer, dir))?;
+    let admin = CertificateSubject { peer: Peer::User("admin".to_owned()), addresses: Vec::new() };
+    authority.ensure_issued(&admin, &certificate_dir(&admin.peer, dir))?;
     out.line(format!("certificate authority is ready in {}", dir.display()))?;
     out.line("do not store it on cluster machines: anyone with ca/ca-key.pem can issue certificates for any identity")?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `clusterctl cluster certificate`.
-pub(crate) fn issue(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let dir = &args.place.dir;
-    let holder = Holder { peer: args.holder.peer(), addresses: args.address.clone() };
+pub(crate) fn issue(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let dir = &args.authority.dir;
+    let holder = CertificateSubject { peer: args.holder.peer(), addresses: args.address.clone() };
     let authority = Authority::load(&dir.join("ca"))?;
-    let to = place_of(&holder.peer, dir);
+    let to = certificate_dir(&holder.peer, dir);
     authority.issue(&holder, &to)?;
     out.line(format!("{} now contains the certificate and key for {}", to.display(), holder.peer))?;
     Ok(ExitCode::SUCCESS)
@@ -102,7 +102,7 @@ pub(crate) fn issue(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
 
 /// Returns the directory for a peer's certificate. Schedulers, nodes and users get separate subdirectories,
 /// because a node and a user may share a name.
-fn place_of(peer: &Peer, dir: &Path) -> PathBuf {
+fn certificate_dir(peer: &Peer, dir: &Path) -> PathBuf {
     match peer {
         Peer::Scheduler(id) => dir.join("scheduler").join(id.to_string()),
         Peer::Node(name) => dir.join("node").join(name.to_string()),
@@ -111,7 +111,7 @@ fn place_of(peer: &Peer, dir: &Path) -> PathBuf {
 }
 
 /// Validates a user name, which is also used as a directory name.
-fn user_name(text: &str) -> Result<String, String> {
+fn parse_user_name(text: &str) -> Result<String, String> {
     let fine = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if !text.is_empty() && !text.starts_with('.') && text.chars().all(fine) {
         return Ok(text.to_owned());

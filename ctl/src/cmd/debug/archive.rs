@@ -13,79 +13,79 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// Mode of the archive and its entries: accessible only to the owner.
-const MODE: u32 = 0o600;
+const ARCHIVE_MODE: u32 = 0o600;
 
 /// A `tar.gz` archive that is being written.
-pub(super) struct Archive {
+pub(super) struct BundleArchive {
     tar: tar::Builder<GzEncoder<File>>,
-    draft: Draft,
-    to: PathBuf,
-    top: String,
+    temp: TempFile,
+    destination: PathBuf,
+    root_dir: String,
     now_s: u64,
 }
 
 /// A temporary file that is removed on drop, unless it has been renamed.
-struct Draft(PathBuf);
+struct TempFile(PathBuf);
 
-impl Drop for Draft {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // The file may already have been renamed.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-impl Archive {
-    /// Creates an archive whose entries are all under the directory `top`.
-    pub(super) fn create(to: &Path, top: &str, now_s: u64) -> Result<Archive> {
+impl BundleArchive {
+    /// Creates an archive whose entries are all under the directory `root_dir`.
+    pub(super) fn create(to: &Path, top: &str, now_s: u64) -> Result<BundleArchive> {
         if to.symlink_metadata().is_ok() {
-            return taken(to);
+            return already_exists(to);
         }
         let name = format!(".{top}-{}.partial", uuid::Uuid::new_v4());
-        let draft = Draft(to.with_file_name(name));
-        let file = File::options().write(true).create_new(true).mode(MODE).open(&draft.0);
-        let file = file.with_context(|| format!("failed to create {}", draft.0.display()))?;
+        let temp = TempFile(to.with_file_name(name));
+        let file = File::options().write(true).create_new(true).mode(ARCHIVE_MODE).open(&temp.0);
+        let file = file.with_context(|| format!("failed to create {}", temp.0.display()))?;
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        Ok(Archive { tar, draft, to: to.to_owned(), top: top.to_owned(), now_s })
+        Ok(BundleArchive { tar, temp, destination: to.to_owned(), root_dir: top.to_owned(), now_s })
     }
 
     /// Adds a file to the archive under a relative name, such as `logs/redis-0.log`.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> Result<()> {
         let mut header = tar::Header::new_gnu();
-        header.set_mode(MODE);
+        header.set_mode(ARCHIVE_MODE);
         header.set_mtime(self.now_s);
         header.set_size(content.len() as u64);
-        let added = self.tar.append_data(&mut header, Path::new(&self.top).join(name), content);
-        added.with_context(|| format!("failed to add {name} to {}", self.draft.0.display()))
+        let added = self.tar.append_data(&mut header, Path::new(&self.root_dir).join(name), content);
+        added.with_context(|| format!("failed to add {name} to {}", self.temp.0.display()))
     }
 
     /// Syncs the archive to disk and renames it into place. Returns its size in bytes.
     pub(super) fn finish(self) -> Result<u64> {
-        let Archive { tar, draft, to, .. } = self;
+        let BundleArchive { tar, temp, destination, .. } = self;
         let written = || -> std::io::Result<u64> {
             let mut file = tar.into_inner()?.finish()?;
             file.flush()?;
             file.sync_all()?;
             Ok(file.metadata()?.len())
         };
-        let size = written().with_context(|| format!("failed to write {}", draft.0.display()))?;
-        place(&draft.0, &to)?;
+        let size = written().with_context(|| format!("failed to write {}", temp.0.display()))?;
+        rename_no_replace(&temp.0, &destination)?;
         Ok(size)
     }
 }
 
 /// Renames a file, failing if the destination exists.
-fn place(from: &Path, to: &Path) -> Result<()> {
+fn rename_no_replace(from: &Path, to: &Path) -> Result<()> {
     let renamed = match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        Err(Errno::EXIST) => return taken(to),
+        Err(Errno::EXIST) => return already_exists(to),
         // Some file systems, such as NFS, don't support `RENAME_NOREPLACE`.
-        Err(Errno::INVAL) if to.symlink_metadata().is_ok() => return taken(to),
+        Err(Errno::INVAL) if to.symlink_metadata().is_ok() => return already_exists(to),
         Err(Errno::INVAL) => fs::rename(from, to),
         renamed => renamed.map_err(Into::into),
     };
     renamed.with_context(|| format!("failed to write {}", to.display()))
 }
 
-fn taken<T>(to: &Path) -> Result<T> {
+fn already_exists<T>(to: &Path) -> Result<T> {
     bail!("{} already exists; remove it or choose another name with -o", to.display())
 }
 
@@ -100,10 +100,10 @@ mod tests {
     }
 
     #[test]
-    fn it_appears_when_it_is_whole_and_for_its_owner_only() {
+    fn archive_appears_atomically_with_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("a.tar.gz");
-        let mut archive = Archive::create(&to, "a", 1).unwrap();
+        let mut archive = BundleArchive::create(&to, "a", 1).unwrap();
         archive.add("logs/x.log", b"one\n").unwrap();
         assert!(!to.exists() && names(dir.path()).len() == 1);
         let size = archive.finish().unwrap();
@@ -118,21 +118,21 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_given_up_leaves_nothing() {
+    fn dropped_archive_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let mut archive = Archive::create(&dir.path().join("a.tar.gz"), "a", 1).unwrap();
+        let mut archive = BundleArchive::create(&dir.path().join("a.tar.gz"), "a", 1).unwrap();
         archive.add("x", b"one\n").unwrap();
         drop(archive);
         assert!(names(dir.path()).is_empty());
     }
 
     #[test]
-    fn nothing_is_overwritten_at_the_beginning_or_at_the_end() {
+    fn never_overwrites_existing_file() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("a.tar.gz");
-        let late = Archive::create(&to, "a", 1).unwrap();
+        let late = BundleArchive::create(&to, "a", 1).unwrap();
         fs::write(&to, "theirs").unwrap();
-        for error in [late.finish().err(), Archive::create(&to, "a", 1).err()] {
+        for error in [late.finish().err(), BundleArchive::create(&to, "a", 1).err()] {
             assert!(error.unwrap().to_string().contains("already exists"));
         }
         assert_eq!((fs::read(&to).unwrap().as_slice(), names(dir.path()).len()), (b"theirs".as_slice(), 1));

@@ -3,20 +3,20 @@
 //! A part that can't be collected is recorded in `errors.txt` and skipped. Only a failure to write the
 //! archive is fatal.
 
-use super::archive::Archive;
-use super::choose::{DESCRIBED, LOGS, described, logged};
-use super::redact::Secrets;
-use super::report::Parts;
+use super::archive::BundleArchive;
+use super::redact::Redactor;
+use super::report::BundleSummary;
+use super::select::{MAX_DESCRIBED_PER_KIND, MAX_TASK_LOGS, objects_to_describe, tasks_to_log};
 use super::tail;
 use crate::client::Client;
 use crate::cmd::cluster::status;
-use crate::cmd::describe::latest_parts;
+use crate::cmd::describe::latest_related;
 use crate::cmd::version::VersionView;
 use crate::connection::Connection;
 use crate::error::CallError;
-use crate::object::{self, Kind, Object};
-use crate::output::Out;
-use crate::output::progress::Waiting;
+use crate::object::{self, Object, ObjectKind};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
 use crate::render;
 use crate::render::status::StatusView;
 use crate::render::view::ListView;
@@ -31,68 +31,71 @@ use std::time::Duration;
 use tonic::Code;
 
 /// Per-request timeout when `--timeout` isn't set.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter timeout for the remaining requests once one has timed out.
-const HURRY: Duration = Duration::from_secs(2);
+const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bytes collected from the end of each daemon log.
 const DAEMON_LOG_BYTES: u64 = 8 << 20;
 
 /// Collects diagnostic data into a support bundle.
-pub(super) struct Collector<'a> {
-    pub(super) archive: Archive,
-    pub(super) parts: Parts,
-    pub(super) secrets: Secrets,
-    lists: Vec<(Kind, Vec<Object>)>,
+pub(super) struct BundleCollector<'a> {
+    pub(super) archive: BundleArchive,
+    pub(super) parts: BundleSummary,
+    pub(super) secrets: Redactor,
+    lists: Vec<(ObjectKind, Vec<Object>)>,
     missing: Vec<String>,
-    found: usize,
-    out: &'a mut Out,
-    waiting: Waiting,
+    files_collected: usize,
+    out: &'a mut Printer,
+    waiting: Spinner,
 }
 
 /// The result of collecting a support bundle.
-pub(super) struct Collected {
+pub(super) struct CollectedBundle {
     /// The archive, which the caller must still finish.
-    pub(super) archive: Archive,
-    pub(super) parts: Parts,
+    pub(super) archive: BundleArchive,
+    pub(super) parts: BundleSummary,
     /// One message for each part that couldn't be collected, with the reason.
     pub(super) missing: Vec<String>,
     /// Number of files collected from the cluster.
-    pub(super) found: usize,
+    pub(super) files_collected: usize,
     /// Whether the archive contains task logs.
     pub(super) logs: bool,
 }
 
 /// Two clients for the same cluster: one with the normal timeout, one with a short timeout.
 struct Clients {
-    patient: Client,
-    hurried: Client,
+    normal: Client,
+    short_timeout: Client,
 }
 
 fn clients(connection: &Connection) -> Result<Clients> {
-    let patience = connection.timeout.unwrap_or(PATIENCE);
+    let request_timeout = connection.timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
     let with = |timeout| Client::new(&Connection { timeout: Some(timeout), ..connection.clone() });
-    Ok(Clients { patient: with(patience)?, hurried: with(patience.min(HURRY))? })
+    Ok(Clients {
+        normal: with(request_timeout)?,
+        short_timeout: with(request_timeout.min(SHORT_REQUEST_TIMEOUT))?,
+    })
 }
 
 /// Whether the error means that the server is unreachable or timed out, so another long wait is pointless.
-pub(super) fn is_silence(error: &CallError) -> bool {
+pub(super) fn is_unresponsive(error: &CallError) -> bool {
     matches!(error.code(), None | Some(Code::Unavailable | Code::DeadlineExceeded))
 }
 
-impl<'a> Collector<'a> {
+impl<'a> BundleCollector<'a> {
     /// Creates a collector that writes to `archive` and shows progress on `out`.
-    pub(super) fn new(archive: Archive, out: &'a mut Out) -> Collector<'a> {
-        let (parts, secrets, waiting) = (Parts::default(), Secrets::default(), Waiting::new(out));
-        let (lists, missing, found) = (Vec::new(), Vec::new(), 0);
-        Collector { archive, parts, secrets, lists, missing, found, out, waiting }
+    pub(super) fn new(archive: BundleArchive, out: &'a mut Printer) -> BundleCollector<'a> {
+        let (parts, secrets, waiting) = (BundleSummary::default(), Redactor::default(), Spinner::new(out));
+        let (lists, missing, files_collected) = (Vec::new(), Vec::new(), 0);
+        BundleCollector { archive, parts, secrets, lists, missing, files_collected, out, waiting }
     }
 
     /// Collects the cluster state, task logs if `logs` is set, and the daemon logs of a local cluster.
-    pub(super) async fn collect(mut self, connection: &Connection, logs: bool) -> Result<Collected> {
+    pub(super) async fn collect(mut self, connection: &Connection, logs: bool) -> Result<CollectedBundle> {
         match clients(connection) {
             Ok(clients) => self.cluster(&clients, logs).await?,
             Err(error) => {
-                self.miss("cluster state", format_args!("{error:#}"));
+                self.record_missing("cluster state", format_args!("{error:#}"));
                 self.version(None)?;
             }
         }
@@ -102,38 +105,38 @@ impl<'a> Collector<'a> {
         self.finish()
     }
 
-    fn finish(mut self) -> Result<Collected> {
+    fn finish(mut self) -> Result<CollectedBundle> {
         self.parts.missing = self.missing.len();
         if !self.missing.is_empty() {
-            let errors = self.secrets.clean_text(&self.missing.join("\n"));
+            let errors = self.secrets.redact_text(&self.missing.join("\n"));
             self.archive.add("errors.txt", format!("{errors}\n").as_bytes())?;
         }
-        let Collector { archive, parts, missing, found, .. } = self;
-        Ok(Collected { archive, parts, missing, found, logs: parts.logs > 0 })
+        let BundleCollector { archive, parts, missing, files_collected, .. } = self;
+        Ok(CollectedBundle { archive, parts, missing, files_collected, logs: parts.task_logs > 0 })
     }
 
     /// Collects the status, objects, descriptions and task logs through the scheduler API.
     async fn cluster(&mut self, clients: &Clients, logs: bool) -> Result<()> {
-        self.say("fetching the scheduler status");
-        let status = match status(&clients.patient).await {
+        self.show_progress("fetching the scheduler status");
+        let status = match status(&clients.normal).await {
             Ok(status) => Some(status),
-            Err(error @ CallError::NoAnswer { .. }) => {
+            Err(error @ CallError::Unreachable { .. }) => {
                 // The other requests would fail, too: one message is enough.
-                self.miss("cluster state", error);
+                self.record_missing("cluster state", error);
                 return self.version(None);
             }
             Err(error) => {
-                self.miss("status.json", error);
+                self.record_missing("status.json", error);
                 None
             }
         };
         self.version(status.as_ref().map(|status| status.version.clone()))?;
         self.fetch_lists(clients).await;
-        self.clean_lists();
+        self.redact_lists();
         self.add_status(status.as_ref())?;
         self.add_lists()?;
         self.describe()?;
-        if logs { self.task_logs(&clients.patient).await } else { Ok(()) }
+        if logs { self.task_logs(&clients.normal).await } else { Ok(()) }
     }
 
     /// Adds the client and server versions. The file doesn't count as collected from the cluster.
@@ -142,32 +145,32 @@ impl<'a> Collector<'a> {
     }
 
     async fn fetch_lists(&mut self, clients: &Clients) {
-        let mut client = &clients.patient;
-        for &kind in Kind::ALL {
+        let mut client = &clients.normal;
+        for &kind in ObjectKind::ALL {
             let plural = kind.plural();
-            self.say(format_args!("fetching {plural}"));
+            self.show_progress(format_args!("fetching {plural}"));
             match object::list(client, kind, "").await {
                 Ok(objects) => self.lists.push((kind, objects)),
                 Err(error) => {
-                    if is_silence(&error) {
-                        client = &clients.hurried;
+                    if is_unresponsive(&error) {
+                        client = &clients.short_timeout;
                     }
-                    self.miss(format_args!("{plural}.json"), error);
+                    self.record_missing(format_args!("{plural}.json"), error);
                 }
             }
         }
     }
 
     /// Redacts environment variable values from all fetched objects.
-    fn clean_lists(&mut self) {
-        self.secrets = Secrets::of(self.lists.iter().flat_map(|(_, objects)| objects));
+    fn redact_lists(&mut self) {
+        self.secrets = Redactor::from_objects(self.lists.iter().flat_map(|(_, objects)| objects));
         let objects = self.lists.iter_mut().flat_map(|(_, objects)| objects);
-        objects.for_each(|object| self.secrets.clean_object(object));
+        objects.for_each(|object| self.secrets.redact_object(object));
     }
 
     fn add_status(&mut self, status: Option<&StatusResponse>) -> Result<()> {
         let Some(status) = status else { return Ok(()) };
-        let view = json(&StatusView::of(status, self.list(Kind::Node), self.list(Kind::Task)))?;
+        let view = json(&StatusView::of(status, self.list(ObjectKind::Node), self.list(ObjectKind::Task)))?;
         self.add("status.json", &view)
     }
 
@@ -183,41 +186,44 @@ impl<'a> Collector<'a> {
     fn describe(&mut self) -> Result<()> {
         let (mut texts, mut too_many) = (Vec::new(), 0);
         for (kind, objects) in &self.lists {
-            let (chosen, left_out) = described(objects);
+            let (chosen, left_out) = objects_to_describe(objects);
             too_many += left_out;
             for object in chosen {
-                let name = format!("describe/{}-{}.txt", kind.word(), file_name(&object.name()));
+                let name = format!("describe/{}-{}.txt", kind.singular(), file_name(&object.name()));
                 texts.push((name, render::describe(object, &self.parts_of(object), unix_ms())?));
             }
         }
-        self.parts.described = texts.len();
+        self.parts.descriptions = texts.len();
         for (name, text) in texts {
             self.add(&name, text.as_bytes())?;
         }
         if too_many > 0 {
-            self.miss("describe/", format_args!("skipped {too_many} objects (limit: {DESCRIBED} per kind)"));
+            self.record_missing(
+                "describe/",
+                format_args!("skipped {too_many} objects (limit: {MAX_DESCRIBED_PER_KIND} per kind)"),
+            );
         }
         Ok(())
     }
 
-    fn parts_of(&self, whole: &Object) -> Vec<(Kind, Vec<Object>)> {
-        let latest = |kind| latest_parts(whole, kind, self.list(kind).unwrap_or_default());
-        whole.kind().facts().parts.iter().map(|&kind| (kind, latest(kind))).collect()
+    fn parts_of(&self, whole: &Object) -> Vec<(ObjectKind, Vec<Object>)> {
+        let latest = |kind| latest_related(whole, kind, self.list(kind).unwrap_or_default());
+        whole.kind().facts().related.iter().map(|&kind| (kind, latest(kind))).collect()
     }
 
     async fn task_logs(&mut self, client: &Client) -> Result<()> {
         // Without the workloads, the values to redact are unknown.
-        if self.list(Kind::Workload).is_none() {
-            self.miss(
-                "logs/",
-                "skipped because the `env:` values to redact could not be fetched",
-            );
+        if self.list(ObjectKind::Workload).is_none() {
+            self.record_missing("logs/", "skipped because the `env:` values to redact could not be fetched");
             return Ok(());
         }
-        let tasks = self.list(Kind::Task).unwrap_or_default().to_vec();
-        let (chosen, left_out) = logged(&tasks);
+        let tasks = self.list(ObjectKind::Task).unwrap_or_default().to_vec();
+        let (chosen, left_out) = tasks_to_log(&tasks);
         if left_out > 0 {
-            self.miss("logs/", format_args!("skipped the logs of {left_out} tasks (limit: {LOGS} tasks)"));
+            self.record_missing(
+                "logs/",
+                format_args!("skipped the logs of {left_out} tasks (limit: {MAX_TASK_LOGS} tasks)"),
+            );
         }
         super::logs::collect(self, client, &chosen).await
     }
@@ -227,50 +233,52 @@ impl<'a> Collector<'a> {
         let logs = match daemon_logs(dir) {
             Ok(logs) => logs,
             Err(error) => {
-                self.miss("daemons/", format_args!("{error:#}"));
+                self.record_missing("daemons/", format_args!("{error:#}"));
                 return Ok(());
             }
         };
-        if !logs.is_empty() && self.list(Kind::Workload).is_none() {
-            self.miss(
+        if !logs.is_empty() && self.list(ObjectKind::Workload).is_none() {
+            self.record_missing(
                 "daemons/",
                 "not redacted because the `env:` values could not be fetched; these logs usually contain none",
             );
         }
         for (name, path) in logs {
-            self.say(format_args!("reading the log of {name}"));
-            match tail::of_file(&path, DAEMON_LOG_BYTES).with_context(|| path.display().to_string()) {
+            self.show_progress(format_args!("reading the log of {name}"));
+            match tail::read_tail(&path, DAEMON_LOG_BYTES).with_context(|| path.display().to_string()) {
                 Ok(text) => {
-                    let clean = self.secrets.clean(&text);
+                    let clean = self.secrets.redact(&text);
                     self.add(&format!("daemons/{name}.log"), &clean)?;
-                    self.parts.daemons += 1;
+                    self.parts.daemon_logs += 1;
                 }
-                Err(error) => self.miss(format_args!("daemons/{name}.log"), format_args!("{error:#}")),
+                Err(error) => {
+                    self.record_missing(format_args!("daemons/{name}.log"), format_args!("{error:#}"))
+                }
             }
         }
         Ok(())
     }
 
     /// Returns the objects of a kind, or `None` if listing them failed.
-    fn list(&self, kind: Kind) -> Option<&[Object]> {
+    fn list(&self, kind: ObjectKind) -> Option<&[Object]> {
         self.lists.iter().find(|(known, _)| *known == kind).map(|(_, objects)| objects.as_slice())
     }
 
     /// Adds a file to the archive and counts it as collected from the cluster.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> Result<()> {
-        self.found += 1;
+        self.files_collected += 1;
         self.archive.add(name, content)
     }
 
     /// Records a part that couldn't be collected, and the reason.
-    pub(super) fn miss(&mut self, what: impl Display, why: impl Display) {
+    pub(super) fn record_missing(&mut self, what: impl Display, why: impl Display) {
         self.missing.push(format!("{what}: {why}"));
     }
 
     /// Shows a progress message if the output is a terminal.
-    pub(super) fn say(&mut self, text: impl Display) {
+    pub(super) fn show_progress(&mut self, text: impl Display) {
         if self.out.is_live() {
-            self.waiting.say(self.out, text.to_string());
+            self.waiting.set_message(self.out, text.to_string());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Collects the tail of each task's log for a support bundle.
 
-use super::collect::{Collector, file_name, is_silence};
-use super::tail::Tail;
+use super::collect::{BundleCollector, file_name, is_unresponsive};
+use super::tail::LogTail;
 use crate::client::Client;
 use crate::cmd::logs::read;
 use crate::output::text::rfc3339;
@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 /// Maximum number of lines and bytes collected per container log.
-const LINES: u64 = 1000;
-const BYTES: usize = 256 << 10;
+const MAX_LOG_LINES: u64 = 1000;
+const MAX_LOG_BYTES: usize = 256 << 10;
 /// Total time budget for collecting task logs.
-const TIME: Duration = Duration::from_secs(120);
+const LOG_COLLECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Identifies one container log to collect.
-struct Wanted<'t> {
+struct LogSource<'t> {
     task: &'t Task,
     /// Empty if the task has only one container.
     container: &'t str,
@@ -26,12 +26,12 @@ struct Wanted<'t> {
 }
 
 /// Collects the logs of `tasks` in order, including the previous logs of restarted containers.
-pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&Task]) -> Result<()> {
-    let began = Instant::now();
+pub(super) async fn collect(to: &mut BundleCollector<'_>, client: &Client, tasks: &[&Task]) -> Result<()> {
+    let started = Instant::now();
     let mut silent = BTreeSet::new();
     for (i, task) in tasks.iter().enumerate() {
-        if began.elapsed() > TIME {
-            to.miss(
+        if started.elapsed() > LOG_COLLECTION_TIMEOUT {
+            to.record_missing(
                 "logs/",
                 format_args!(
                     "skipped the logs of {} tasks because log collection timed out",
@@ -41,15 +41,15 @@ pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&T
             return Ok(());
         }
         if silent.contains(&task.node) {
-            to.miss(
+            to.record_missing(
                 format_args!("logs/{}.log", task.id),
                 format_args!("skipped because {} did not respond to an earlier request", task.node),
             );
             continue;
         }
         for wanted in logs_of(task) {
-            let node_answers = one(to, client, &wanted).await?;
-            if !node_answers {
+            let node_responded = collect_one(to, client, &wanted).await?;
+            if !node_responded {
                 silent.insert(task.node.clone());
                 break;
             }
@@ -58,61 +58,61 @@ pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&T
     Ok(())
 }
 
-fn logs_of(task: &Task) -> impl Iterator<Item = Wanted<'_>> {
+fn logs_of(task: &Task) -> impl Iterator<Item = LogSource<'_>> {
     let names =
         task.containers.iter().map(|one| one.name.as_str()).chain(task.containers.is_empty().then_some(""));
     let runs = [false, true].into_iter().take(if task.restarts > 0 { 2 } else { 1 });
-    names.flat_map(move |container| runs.clone().map(move |previous| Wanted { task, container, previous }))
+    names.flat_map(move |container| runs.clone().map(move |previous| LogSource { task, container, previous }))
 }
 
 /// Collects one container log. Returns whether the task's node responded.
-async fn one(to: &mut Collector<'_>, client: &Client, wanted: &Wanted<'_>) -> Result<bool> {
-    let Wanted { task, container, previous } = *wanted;
+async fn collect_one(to: &mut BundleCollector<'_>, client: &Client, wanted: &LogSource<'_>) -> Result<bool> {
+    let LogSource { task, container, previous } = *wanted;
     let whose = if container.is_empty() {
         file_name(&task.id)
     } else {
         format!("{}.{}", file_name(&task.id), file_name(container))
     };
     let name = format!("logs/{whose}{}.log", if previous { ".previous" } else { "" });
-    to.say(format_args!("reading the log of {}", task.id));
+    to.show_progress(format_args!("reading the log of {}", task.id));
     let request = LogsRequest {
         task: task.id.clone(),
         container: container.into(),
-        tail_lines: Some(LINES),
+        tail_lines: Some(MAX_LOG_LINES),
         previous,
         ..Default::default()
     };
-    let mut tail = Tail::new(BYTES);
+    let mut tail = LogTail::new(MAX_LOG_BYTES);
     // Redact before truncating, so that no fragment of a value survives.
-    let mut keep = |line: LogLine| tail.push(to.secrets.clean(&shown(&line)));
+    let mut keep = |line: LogLine| tail.push(to.secrets.redact(&format_line(&line)));
     let reading = read(client, request, &mut keep);
     let ended = match client.wait_limit() {
         Some(limit) => tokio::time::timeout(limit, reading).await.ok(),
         None => Some(reading.await),
     };
-    let (whole, node_answers) = match &ended {
+    let (whole, node_responded) = match &ended {
         Some(Ok(())) => (true, true),
         // The previous container ran on another node.
         Some(Err(error)) if previous && error.code() == Some(Code::NotFound) => return Ok(true),
         Some(Err(error)) => {
-            to.miss(&name, error);
-            (false, !is_silence(error))
+            to.record_missing(&name, error);
+            (false, !is_unresponsive(error))
         }
         None => {
-            to.miss(&name, "timed out waiting for the task's node");
+            to.record_missing(&name, "timed out waiting for the task's node");
             (false, false)
         }
     };
     let text = tail.text();
     if whole || !text.is_empty() {
         to.add(&name, &text)?;
-        to.parts.logs += 1;
+        to.parts.task_logs += 1;
     }
-    Ok(node_answers)
+    Ok(node_responded)
 }
 
 /// Formats a log line as `TIME STREAM TEXT`.
-fn shown(line: &LogLine) -> Vec<u8> {
+fn format_line(line: &LogLine) -> Vec<u8> {
     let stream = match line.stream() {
         Stream::Stderr => "stderr",
         Stream::Stdout | Stream::Unspecified => "stdout",

@@ -10,22 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Placeholder for a redacted value.
 pub(super) const REDACTED: &str = "<redacted>";
 /// Minimum length in bytes of a value to search for. Redacting `true` or `80` would make text unreadable.
-const SHORTEST: usize = 6;
+const MIN_VALUE_BYTES: usize = 6;
 
 /// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are never
 /// printed.
 #[derive(Default)]
-pub(super) struct Secrets {
+pub(super) struct Redactor {
     /// The values to redact, indexed by prefix. Values with the same prefix are sorted longest first.
-    by_start: BTreeMap<[u8; SHORTEST], Vec<Vec<u8>>>,
+    by_prefix: BTreeMap<[u8; MIN_VALUE_BYTES], Vec<Vec<u8>>>,
 }
 
-impl Secrets {
+impl Redactor {
     /// Creates a redactor for the environment values in the objects' specs, except values equal to an object
     /// name.
-    pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Secrets {
+    pub(super) fn from_objects<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Redactor {
         let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
-        let mut secrets = Secrets::default();
+        let mut secrets = Redactor::default();
         for value in objects.flat_map(values).filter(|value| !names.contains(*value)) {
             forms(value).iter().for_each(|form| secrets.insert(form.as_bytes()));
         }
@@ -34,7 +34,7 @@ impl Secrets {
 
     fn insert(&mut self, value: &[u8]) {
         let Some(start) = value.first_chunk() else { return };
-        let alike = self.by_start.entry(*start).or_default();
+        let alike = self.by_prefix.entry(*start).or_default();
         if !alike.iter().any(|known| known == value) {
             alike.push(value.to_owned());
             alike.sort_by_key(|known| std::cmp::Reverse(known.len()));
@@ -42,11 +42,11 @@ impl Secrets {
     }
 
     /// Returns `text` with all known values redacted.
-    pub(super) fn clean(&self, text: &[u8]) -> Vec<u8> {
+    pub(super) fn redact(&self, text: &[u8]) -> Vec<u8> {
         let mut clean = Vec::with_capacity(text.len());
         let mut rest = text;
         while let [first, after @ ..] = rest {
-            if let Some(found) = self.at_start(rest) {
+            if let Some(found) = self.match_len(rest) {
                 clean.extend_from_slice(REDACTED.as_bytes());
                 rest = &rest[found..];
             } else {
@@ -58,26 +58,26 @@ impl Secrets {
     }
 
     /// Returns the length of the longest known value that `text` starts with.
-    fn at_start(&self, text: &[u8]) -> Option<usize> {
-        let alike = self.by_start.get(text.first_chunk()?)?;
+    fn match_len(&self, text: &[u8]) -> Option<usize> {
+        let alike = self.by_prefix.get(text.first_chunk()?)?;
         alike.iter().find(|value| text.starts_with(value)).map(Vec::len)
     }
 
     /// Returns the UTF-8 `text` with all known values redacted.
-    pub(super) fn clean_text(&self, text: &str) -> String {
-        String::from_utf8_lossy(&self.clean(text.as_bytes())).into_owned()
+    pub(super) fn redact_text(&self, text: &str) -> String {
+        String::from_utf8_lossy(&self.redact(text.as_bytes())).into_owned()
     }
 
     /// Redacts an object's spec and messages in place.
-    pub(super) fn clean_object(&self, object: &mut Object) {
-        let clean = |text: &mut String| *text = self.clean_text(text);
-        texts_of(object.spec_mut()).into_iter().for_each(clean);
+    pub(super) fn redact_object(&self, object: &mut Object) {
+        let clean = |text: &mut String| *text = self.redact_text(text);
+        redact_spec_env(object.spec_mut()).into_iter().for_each(clean);
         object.texts_mut().into_iter().for_each(clean);
     }
 }
 
 /// Redacts a container's environment values, and returns its command and arguments for further redaction.
-fn own_texts(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
+fn redact_container_env(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
     // An empty value isn't secret, and is often the misconfiguration being debugged.
     for variable in container.env.iter_mut().filter(|variable| !variable.value.is_empty()) {
         variable.value = REDACTED.to_owned();
@@ -86,10 +86,10 @@ fn own_texts(container: &mut wire::Container) -> impl Iterator<Item = &mut Strin
 }
 
 /// Redacts all environment values in a spec, and returns its commands and arguments for further redaction.
-fn texts_of(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
+fn redact_spec_env(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
     let template = spec.and_then(|spec| spec.template.as_mut());
     let containers = template.into_iter().flat_map(|template| &mut template.containers);
-    containers.flat_map(own_texts).collect()
+    containers.flat_map(redact_container_env).collect()
 }
 
 /// The values of the environment variables in an object's spec.
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_searched_for_values_in_every_form() {
+    fn redacts_verbatim_escaped_and_multiline_values() {
         let env = [
             ("TOKEN", "hunter2-and-more"),
             ("PREFIX", "hunter2"),
@@ -140,7 +140,7 @@ mod tests {
             ("HOST", "shop-db"),
         ];
         let objects = [workload("web", &env, &[]), workload("shop-db", &[], &[])];
-        let secrets = Secrets::of(objects.iter());
+        let secrets = Redactor::from_objects(objects.iter());
         for (text, clean) in [
             ("", ""),
             ("hunter2", "<redacted>"),
@@ -152,24 +152,24 @@ mod tests {
             ("1 second line\n", "1 <redacted>\n"),
             ("debug: shop-db is not web", "debug: shop-db is not web"),
         ] {
-            assert_eq!(secrets.clean_text(text), clean, "{text}");
+            assert_eq!(secrets.redact_text(text), clean, "{text}");
         }
-        assert_eq!(secrets.clean(b"\xffhunter2\xfe"), b"\xff<redacted>\xfe");
+        assert_eq!(secrets.redact(b"\xffhunter2\xfe"), b"\xff<redacted>\xfe");
     }
 
     #[test]
-    fn in_an_environment_every_value_goes_and_every_name_stays() {
+    fn redacts_env_values_and_keeps_names() {
         let env = [("SHORT", "x"), ("EMPTY", ""), ("LONG", "hunter2-and-more"), ("NAME", "web")];
         let mut object = workload("web", &env, &["--token=hunter2-and-more", "-v"]);
-        let secrets = Secrets::of([object.clone()].iter());
-        secrets.clean_object(&mut object);
+        let secrets = Redactor::from_objects([object.clone()].iter());
+        secrets.redact_object(&mut object);
         let cleaned = [("SHORT", REDACTED), ("EMPTY", ""), ("LONG", REDACTED), ("NAME", REDACTED)];
         assert_eq!(object, workload("web", &cleaned, &["--token=<redacted>", "-v"]));
     }
 
     #[test]
-    fn messages_of_all_kinds_are_searched() {
-        let secrets = Secrets::of([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
+    fn redacts_object_messages() {
+        let secrets = Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
         let text = || "it said hunter2".to_owned();
         let objects = [
             Object::Task(wire::Task { message: text(), ..Default::default() }),
@@ -177,7 +177,7 @@ mod tests {
             Object::Event(wire::Event { message: text(), ..Default::default() }),
         ];
         for mut object in objects {
-            secrets.clean_object(&mut object);
+            secrets.redact_object(&mut object);
             let shown = format!("{object:?}");
             assert!(shown.contains("it said <redacted>") && !shown.contains("hunter2"), "{shown}");
         }

@@ -6,21 +6,21 @@ use crate::output::text::count;
 
 /// Counts of each kind of content in a support bundle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Parts {
+pub(super) struct BundleSummary {
     /// Total number of objects of all kinds.
     pub(super) objects: usize,
-    pub(super) described: usize,
-    pub(super) logs: usize,
-    pub(super) daemons: usize,
+    pub(super) descriptions: usize,
+    pub(super) task_logs: usize,
+    pub(super) daemon_logs: usize,
     /// Number of parts that couldn't be collected.
     pub(super) missing: usize,
 }
 
-impl fmt::Display for Parts {
+impl fmt::Display for BundleSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Parts { objects, described, logs, daemons, missing } = *self;
-        write!(f, "{}, {}", count(objects, "object"), count(described, "description"))?;
-        write!(f, ", {}, {daemons} daemon log(s)", count(logs, "task log"))?;
+        let BundleSummary { objects, descriptions, task_logs, daemon_logs, missing } = *self;
+        write!(f, "{}, {}", count(objects, "object"), count(descriptions, "description"))?;
+        write!(f, ", {}, {daemon_logs} daemon log(s)", count(task_logs, "task log"))?;
         if missing > 0 {
             write!(f, "; {missing} missing (see errors.txt)")?;
         }
@@ -33,10 +33,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line() {
-        let parts = Parts { objects: 12, described: 1, logs: 3, daemons: 6, missing: 0 };
+    fn formats_summary() {
+        let parts = BundleSummary { objects: 12, descriptions: 1, task_logs: 3, daemon_logs: 6, missing: 0 };
         assert_eq!(parts.to_string(), "12 objects, 1 description, 3 task logs, 6 daemon log(s)");
-        let some = Parts { missing: 2, ..Parts::default() }.to_string();
+        let some = BundleSummary { missing: 2, ..BundleSummary::default() }.to_string();
         assert!(some.ends_with("0 daemon log(s); 2 missing (see errors.txt)"), "{some}");
     }
 }

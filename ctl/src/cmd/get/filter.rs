@@ -1,14 +1,14 @@
 //! Client-side filters for the objects that `get` receives from a scheduler.
 
-use crate::error::Usage;
-use crate::object::{Kind, Object, Target};
+use crate::error::UsageError;
+use crate::object::{Object, ObjectKind, ObjectSelection};
 use dray_model::ids::TaskId;
 use dray_proto::v1::Event;
 use std::time::Duration;
 
 /// Flags that filter tasks and events.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
-pub(super) struct Filter {
+pub(super) struct ObjectFilter {
     /// Only list tasks on this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -23,24 +23,24 @@ pub(super) struct Filter {
     by: Option<String>,
 }
 
-impl Filter {
+impl ObjectFilter {
     /// Validates the filter against the target's kind. `events task/web-0` is shorthand for
     /// `events --for task/web-0`, so such names move from the target to the filter.
-    pub(super) fn fitted_to(mut self, target: &mut Target) -> Result<Filter, Usage> {
-        if self.node.is_some() && target.kind != Kind::Task {
-            return Err(Usage("--node applies only to tasks".into()));
+    pub(super) fn resolve_for(mut self, target: &mut ObjectSelection) -> Result<ObjectFilter, UsageError> {
+        if self.node.is_some() && target.kind != ObjectKind::Task {
+            return Err(UsageError("--node applies only to tasks".into()));
         }
-        if target.kind == Kind::Event {
+        if target.kind == ObjectKind::Event {
             for name in target.names.extract_if(.., |name| name.contains('/')) {
                 self.objects.push(event_object(&name)?);
             }
         } else if !self.objects.is_empty() || self.since.is_some() || self.by.is_some() {
-            return Err(Usage("--for, --since and --by apply only to events".into()));
+            return Err(UsageError("--for, --since and --by apply only to events".into()));
         }
         Ok(self)
     }
 
-    pub(super) fn shows(&self, object: &Object, now_ms: u64) -> bool {
+    pub(super) fn matches(&self, object: &Object, now_ms: u64) -> bool {
         match object {
             Object::Task(task) => self.node.as_ref().is_none_or(|node| *node == task.node),
             Object::Event(event) => {
@@ -61,8 +61,8 @@ fn is_about(event: &Event, object: &str) -> bool {
 }
 
 /// Normalizes an object reference to the form used in events: `t/web-0` becomes `task/web-0`.
-fn event_object(text: &str) -> Result<String, Usage> {
+fn event_object(text: &str) -> Result<String, UsageError> {
     let (kind, name) =
-        text.split_once('/').ok_or_else(|| Usage("must be KIND/NAME, such as task/web-0".into()))?;
-    Ok(format!("{}/{name}", kind.parse::<Kind>()?.word()))
+        text.split_once('/').ok_or_else(|| UsageError("must be KIND/NAME, such as task/web-0".into()))?;
+    Ok(format!("{}/{name}", kind.parse::<ObjectKind>()?.singular()))
 }

@@ -2,12 +2,12 @@
 //!
 //! Intermediate archives are unlinked temporary files, so Ctrl-C leaves nothing behind.
 
-use super::inspect::Documents;
+use super::inspect::ImageDetails;
 use crate::client::Client;
-use crate::object::{self, Kind};
-use crate::output::{Format, Out};
+use crate::object::{self, ObjectKind};
+use crate::output::{Format, Printer};
 use anyhow::{Context, ensure};
-use dray_model::image::normalised;
+use dray_model::image::normalized;
 use dray_proto::v1::Image;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -54,7 +54,7 @@ pub(super) struct Args {
 
 /// The inputs of an image build.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Build {
+pub(crate) struct BuildOptions {
     /// The build context directory.
     pub(crate) context: PathBuf,
     /// Path of the Dockerfile, relative to the working directory. Defaults to the Containerfile or Dockerfile
@@ -71,19 +71,21 @@ pub(crate) struct Build {
 }
 
 /// A base image exported from the cluster for a build.
-struct Base {
+struct BaseImage {
     /// The name as written in the Dockerfile.
     name: String,
-    archive: Nameless,
+    archive: AnonymousFile,
     has_full_history: bool,
 }
 
 /// Runs `clusterctl image build`.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let context =
-        args.directory.canonicalize().with_context(|| format!("failed to open build context {}", args.directory.display()))?;
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let context = args
+        .directory
+        .canonicalize()
+        .with_context(|| format!("failed to open build context {}", args.directory.display()))?;
     let directory = context.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let wanted = Build {
+    let wanted = BuildOptions {
         context,
         dockerfile: args.file.clone(),
         args: args.build_arg.clone(),
@@ -96,18 +98,18 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 }
 
 /// Builds an image and imports it into the cluster. buildah's output goes to stderr.
-pub(crate) async fn build(client: &Client, build: &Build, out: &mut Out) -> anyhow::Result<Image> {
+pub(crate) async fn build(client: &Client, build: &BuildOptions, out: &mut Printer) -> anyhow::Result<Image> {
     let dockerfile = build.find_dockerfile()?;
-    let bases = bases(client, &dockerfile, out).await?;
+    let bases = export_base_images(client, &dockerfile, out).await?;
     // Track the image by ID: its name may resolve to a different image, for example during concurrent builds.
-    let id = Nameless::new()?;
+    let id = AnonymousFile::new()?;
     let mut buildah = Command::new("buildah");
     // The OCI format would drop HEALTHCHECK and SHELL.
     buildah.args(["build", "--format", "docker", "--tag", &build.name]);
     buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id.path());
     buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
     buildah.args(build.target.iter().map(|target| format!("--target={target}")));
-    buildah.args(bases.iter().map(|Base { name, archive, .. }| {
+    buildah.args(bases.iter().map(|BaseImage { name, archive, .. }| {
         format!("--build-context={name}=container-image://docker-archive:{}", archive.path().display())
     }));
     // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete history,
@@ -116,10 +118,12 @@ pub(crate) async fn build(client: &Client, build: &Build, out: &mut Out) -> anyh
     buildah.arg(format!("--layers={reuses_layers}"));
     buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
-    let status = status.context("failed to run buildah, which is required to build images (on Debian: apt-get install buildah)")?;
+    let status = status.context(
+        "failed to run buildah, which is required to build images (on Debian: apt-get install buildah)",
+    )?;
     ensure!(status.success(), "failed to build image {}; see the buildah output above", build.name);
     let id = std::fs::read_to_string(id.path()).context("failed to read the ID of the built image")?;
-    let archive = saved_by_buildah(id.trim().trim_start_matches("sha256:")).await?;
+    let archive = save_with_buildah(id.trim().trim_start_matches("sha256:")).await?;
     send(client, &archive, &build.name, out).await
 }
 
@@ -128,13 +132,13 @@ pub(super) async fn send_local(
     client: &Client,
     source: &str,
     name: &str,
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<Image> {
     let mut failures = String::new();
     for program in ["buildah", "podman", "docker"] {
         let saved = match program {
-            "buildah" => saved_by_buildah(source).await,
-            _ => saved_by(program, &["save", source]).await,
+            "buildah" => save_with_buildah(source).await,
+            _ => save_with(program, &["save", source]).await,
         };
         match saved {
             Ok(archive) => return send(client, &archive, name, out).await,
@@ -147,16 +151,21 @@ pub(super) async fn send_local(
 }
 
 /// Exports the Dockerfile's base images from the cluster, skipping those that the cluster doesn't have.
-async fn bases(client: &Client, dockerfile: &Path, out: &Out) -> anyhow::Result<Vec<Base>> {
-    let text = std::fs::read(dockerfile).with_context(|| format!("failed to read {}", dockerfile.display()))?;
-    let known = object::list(client, Kind::Image, "").await?;
+async fn export_base_images(
+    client: &Client,
+    dockerfile: &Path,
+    out: &Printer,
+) -> anyhow::Result<Vec<BaseImage>> {
+    let text =
+        std::fs::read(dockerfile).with_context(|| format!("failed to read {}", dockerfile.display()))?;
+    let known = object::list(client, ObjectKind::Image, "").await?;
     let mut bases = Vec::new();
     for name in base_names(&String::from_utf8_lossy(&text)) {
-        if known.iter().any(|image| image.name() == normalised(name)) {
-            let archive = Nameless::new()?;
+        if known.iter().any(|image| image.name() == normalized(name)) {
+            let archive = AnonymousFile::new()?;
             super::export::write(client, name, &archive.0, out).await?;
-            let has_full_history = Documents::get(client, name).await?.has_full_history();
-            bases.push(Base { name: name.into(), archive, has_full_history });
+            let has_full_history = ImageDetails::get(client, name).await?.has_full_history();
+            bases.push(BaseImage { name: name.into(), archive, has_full_history });
         }
     }
     Ok(bases)
@@ -176,47 +185,52 @@ fn base_names(dockerfile: &str) -> BTreeSet<&str> {
     &names - &stages
 }
 
-impl Build {
+impl BuildOptions {
     fn find_dockerfile(&self) -> anyhow::Result<PathBuf> {
         let usual = ["Containerfile", "Dockerfile"].map(|name| self.context.join(name));
         let found = self.dockerfile.as_ref().or_else(|| usual.iter().find(|path| path.is_file()));
-        let found = found.with_context(|| format!("no Containerfile or Dockerfile found in {}", self.context.display()))?;
+        let found = found
+            .with_context(|| format!("no Containerfile or Dockerfile found in {}", self.context.display()))?;
         Ok(std::path::absolute(found)?)
     }
 }
 
-async fn saved_by_buildah(image: &str) -> anyhow::Result<Nameless> {
-    saved_by("buildah", &["push", "--quiet", image, "docker-archive:/dev/stdout"]).await
+async fn save_with_buildah(image: &str) -> anyhow::Result<AnonymousFile> {
+    save_with("buildah", &["push", "--quiet", image, "docker-archive:/dev/stdout"]).await
 }
 
 /// Runs a command that writes an image archive to stdout, and captures the archive in a temporary file.
-async fn saved_by(program: &str, arguments: &[&str]) -> anyhow::Result<Nameless> {
-    let archive = Nameless::new()?;
+async fn save_with(program: &str, arguments: &[&str]) -> anyhow::Result<AnonymousFile> {
+    let archive = AnonymousFile::new()?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(archive.0.try_clone()?).stderr(Stdio::piped());
-    let output = command.spawn().with_context(|| format!("failed to run {program}"))?.wait_with_output().await?;
+    let output =
+        command.spawn().with_context(|| format!("failed to run {program}"))?.wait_with_output().await?;
     ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(archive)
 }
 
-async fn send(client: &Client, archive: &Nameless, name: &str, out: &Out) -> anyhow::Result<Image> {
+async fn send(client: &Client, archive: &AnonymousFile, name: &str, out: &Printer) -> anyhow::Result<Image> {
     let images = super::import(client, &archive.path(), name, out).await;
-    images.with_context(|| format!("failed to upload image {name}"))?.pop().context("the import returned no image")
+    images
+        .with_context(|| format!("failed to upload image {name}"))?
+        .pop()
+        .context("the import returned no image")
 }
 
 /// An unlinked temporary file, which disappears when this process exits.
-struct Nameless(File);
+struct AnonymousFile(File);
 
-impl Nameless {
-    fn new() -> anyhow::Result<Nameless> {
+impl AnonymousFile {
+    fn new() -> anyhow::Result<AnonymousFile> {
         // Images are large, and /tmp is often in memory.
         let dir = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
-        let file =
-            tempfile::tempfile_in(&dir).with_context(|| format!("failed to create a temporary file in {}", dir.display()))?;
+        let file = tempfile::tempfile_in(&dir)
+            .with_context(|| format!("failed to create a temporary file in {}", dir.display()))?;
         // Let children inherit the descriptor: rootless buildah isn't allowed to open its parent's
         // descriptors.
         rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::empty())?;
-        Ok(Nameless(file))
+        Ok(AnonymousFile(file))
     }
 
     /// Returns the `/proc/self/fd` path through which this process and its children can open the file.
@@ -228,7 +242,7 @@ impl Nameless {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn stages_are_no_bases() {
+    fn base_names_exclude_stages() {
         let text =
             "from --platform=linux/amd64 rust:1 AS app\nRUN make\nFROM app\nFROM scratch\n  FROM busybox:1\n";
         assert_eq!(super::base_names(text), ["busybox:1", "rust:1"].into());

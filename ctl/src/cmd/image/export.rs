@@ -1,10 +1,10 @@
 //! `image export`: writes an image as an OCI archive.
 
 use crate::client::Client;
-use crate::cmd::INTERRUPTED;
-use crate::error::{CallError, Usage};
-use crate::output::Out;
-use crate::output::progress::Receiving;
+use crate::cmd::EXIT_INTERRUPTED;
+use crate::error::{CallError, UsageError};
+use crate::output::Printer;
+use crate::output::progress::DownloadProgress;
 use crate::output::text::bytes;
 use crate::wait::unless_interrupted;
 use anyhow::Context;
@@ -35,19 +35,26 @@ pub(super) struct Args {
 }
 
 /// Runs `clusterctl image export`. The output file is renamed into place once it is complete.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let Some(path) = args.output.as_ref().filter(|path| *path != Path::new("-")) else {
         if std::io::stdout().is_terminal() {
-            return Err(Usage("refusing to write an archive to a terminal; use -o FILE or redirect the output".into()).into());
+            return Err(UsageError(
+                "refusing to write an archive to a terminal; use -o FILE or redirect the output".into(),
+            )
+            .into());
         }
         return write(client, &args.reference, std::io::stdout(), out).await.map(|_| ExitCode::SUCCESS);
     };
     let is_other = path.symlink_metadata().is_ok_and(|there| !there.is_file());
-    anyhow::ensure!(!is_other, "{} is not a regular file; specify one, or omit -o to write to stdout", path.display());
+    anyhow::ensure!(
+        !is_other,
+        "{} is not a regular file; specify one, or omit -o to write to stdout",
+        path.display()
+    );
     let writing = || format!("failed to write {}", path.display());
     let part = tempfile::NamedTempFile::new_in(path.with_file_name(".")).with_context(writing)?;
     let Some(size) = unless_interrupted(write(client, &args.reference, part.as_file(), out)).await? else {
-        return Ok(ExitCode::from(INTERRUPTED));
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     part.as_file().sync_all().with_context(writing)?;
     part.persist(path).with_context(writing)?;
@@ -60,15 +67,15 @@ pub(super) async fn write(
     client: &Client,
     reference: &str,
     mut to: impl Write,
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<u64> {
     let open = async |channel| ImagesClient::new(channel).export(GetRequest { name: reference.into() }).await;
     let mut chunks = client.call(open).await?;
-    let (receiving, mut size) = (Receiving::new(out), 0);
+    let (receiving, mut size) = (DownloadProgress::new(out), 0);
     while let Some(chunk) = chunks.message().await.map_err(|status| CallError::Refused(status.into()))? {
         to.write_all(&chunk.data).and_then(|()| to.flush()).context("failed to write the image archive")?;
         size += chunk.data.len() as u64;
-        receiving.say(size);
+        receiving.set_received(size);
     }
     Ok(size)
 }

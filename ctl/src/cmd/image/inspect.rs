@@ -1,9 +1,9 @@
 //! `image inspect` and `image history`: print an image's OCI manifest and configuration.
 
-use crate::client::{ANSWER_BYTES, Client};
+use crate::client::{Client, RESPONSE_BYTES_MAX};
 use crate::output::describe::fields;
 use crate::output::text::bytes;
-use crate::output::{Format, Out, table};
+use crate::output::{Format, Printer, table};
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::{GetRequest, Image};
 use serde::Serialize;
@@ -23,7 +23,7 @@ pub(super) struct Args {
 }
 
 /// An image with its OCI manifest and configuration.
-pub(super) struct Documents {
+pub(super) struct ImageDetails {
     image: Image,
     manifest: Value,
     configuration: Value,
@@ -32,7 +32,7 @@ pub(super) struct Documents {
 /// One entry in an image's build history.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Step {
+struct HistoryEntry {
     /// Digest of the layer, or empty if the build step changed no files.
     layer: String,
     size_bytes: u64,
@@ -41,9 +41,9 @@ struct Step {
 }
 
 /// Runs `clusterctl image inspect`.
-pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let documents = Documents::get(client, &args.reference).await?;
-    let Documents { image, manifest, configuration } = &documents;
+pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let documents = ImageDetails::get(client, &args.reference).await?;
+    let ImageDetails { image, manifest, configuration } = &documents;
     let all = json!({
         "reference": image.reference,
         "digest": image.digest,
@@ -60,12 +60,12 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyh
 }
 
 /// Runs `clusterctl image history`.
-pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let steps = Documents::get(client, &args.reference).await?.steps();
+pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let steps = ImageDetails::get(client, &args.reference).await?.history();
     let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
     let cut =
         |text: &str, width| if text.is_empty() { "-".into() } else { text.chars().take(width).collect() };
-    let row = |step: &Step| {
+    let row = |step: &HistoryEntry| {
         let layer = cut(step.layer.trim_start_matches("sha256:"), 12);
         vec![
             layer,
@@ -81,23 +81,24 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyh
             .filter(|step| !step.layer.is_empty())
             .try_for_each(|step| out.line(&step.layer))?),
         Format::Table | Format::Wide => Ok(out.bytes(
-            table::plain(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row).collect()).as_bytes(),
+            table::plain(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row).collect())
+                .as_bytes(),
         )?),
     }
 }
 
-impl Documents {
+impl ImageDetails {
     /// Fetches the manifest and configuration from a node that has the image.
-    pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<Documents> {
+    pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<ImageDetails> {
         let ask = async |channel| {
-            let mut images = ImagesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+            let mut images = ImagesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             images.inspect(GetRequest { name: reference.into() }).await
         };
-        let answer = client.call(ask).await?;
-        Ok(Documents {
-            image: answer.image.unwrap_or_default(),
-            manifest: serde_json::from_slice(&answer.manifest)?,
-            configuration: serde_json::from_slice(&answer.configuration)?,
+        let response = client.call(ask).await?;
+        Ok(ImageDetails {
+            image: response.image.unwrap_or_default(),
+            manifest: serde_json::from_slice(&response.manifest)?,
+            configuration: serde_json::from_slice(&response.configuration)?,
         })
     }
 
@@ -109,18 +110,18 @@ impl Documents {
 
     /// Returns the build history, newest first. Layers without a history entry are assumed to be the lowest
     /// ones.
-    fn steps(&self) -> Vec<Step> {
-        let step = |told: &Value, layer: &Value| Step {
+    fn history(&self) -> Vec<HistoryEntry> {
+        let step = |entry: &Value, layer: &Value| HistoryEntry {
             layer: text(&layer["digest"]),
             size_bytes: layer["size"].as_u64().unwrap_or_default(),
-            created_at: text(&told["created"]),
-            created_by: text(&told["created_by"]),
+            created_at: text(&entry["created"]),
+            created_by: text(&entry["created_by"]),
         };
         let mut layers = items(&self.manifest["layers"]).iter().rev();
         let mut steps = Vec::new();
-        for told in items(&self.configuration["history"]).iter().rev() {
-            let layer = if has_layer(told) { layers.next() } else { None };
-            steps.push(step(told, layer.unwrap_or(&Value::Null)));
+        for entry in items(&self.configuration["history"]).iter().rev() {
+            let layer = if has_layer(entry) { layers.next() } else { None };
+            steps.push(step(entry, layer.unwrap_or(&Value::Null)));
         }
         steps.extend(layers.map(|layer| step(&Value::Null, layer)));
         steps
@@ -173,14 +174,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_layer_stands_beside_the_step_that_made_it() {
-        let documents = Documents {
+    fn history_pairs_layers_with_steps() {
+        let documents = ImageDetails {
             image: Image::default(),
             manifest: json!({ "layers": [{ "digest": "base" }, { "digest": "top" }] }),
             configuration: json!({ "history": [{ "created_by": "RUN" }, { "created_by": "CMD", "empty_layer": true }] }),
         };
         let steps: Vec<_> =
-            documents.steps().iter().map(|step| format!("{}:{}", step.created_by, step.layer)).collect();
+            documents.history().iter().map(|step| format!("{}:{}", step.created_by, step.layer)).collect();
         assert_eq!(steps, ["CMD:", "RUN:top", ":base"]);
         assert!(!documents.has_full_history());
     }

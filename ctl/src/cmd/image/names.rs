@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Maximum number of bytes read from an archive's `manifest.json` or `index.json`.
-const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+const MAX_INDEX_BYTES: u64 = 4 << 20;
 /// Annotations that hold the image name in an OCI layout.
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
@@ -30,7 +30,7 @@ fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
         let entry = entry?;
         if matches!(entry.path()?.to_string_lossy().trim_start_matches("./"), "manifest.json" | "index.json")
         {
-            names.extend(in_document(&serde_json::from_reader(entry.take(DOCUMENT_BYTES_MAX))?));
+            names.extend(in_document(&serde_json::from_reader(entry.take(MAX_INDEX_BYTES))?));
         }
     }
     Ok(names)
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_both_formats_are_found_however_the_archive_is_compressed() {
+    fn finds_docker_and_oci_names_in_compressed_archives() {
         let mut archive = tar::Builder::new(Vec::new());
         for (path, text) in [
             ("./manifest.json", r#"[{"RepoTags": ["a:1"]}, {"RepoTags": null}]"#),

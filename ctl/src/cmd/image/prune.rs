@@ -2,9 +2,9 @@
 
 use crate::client::Client;
 use crate::cmd::{dry_suffix, request_id};
-use crate::error::{CallError, Usage};
-use crate::object::{self, Kind};
-use crate::output::Out;
+use crate::error::{CallError, UsageError};
+use crate::object::{self, ObjectKind};
+use crate::output::Printer;
 use dray_proto::status::details;
 use dray_proto::v1::DeleteImageRequest;
 use dray_proto::v1::images_client::ImagesClient;
@@ -32,10 +32,10 @@ pub(super) struct Args {
 }
 
 /// Runs `clusterctl image prune`. The schedulers decide whether each image is in use.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let validate_only = args.dry_run || !args.force;
     let mut found = false;
-    let images = object::list(client, Kind::Image, "").await?;
+    let images = object::list(client, ObjectKind::Image, "").await?;
     // Images referenced by digest are garbage-collected automatically.
     for reference in images.iter().map(|image| image.name()).filter(|name| !name.contains('@')) {
         let request = DeleteImageRequest { reference, request_id: request_id(), validate_only };
@@ -50,7 +50,10 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     if !found {
         out.note("No unused images found.");
     } else if !args.force && !args.dry_run {
-        return Err(Usage("no images were deleted; use --force to delete the images listed above".into()).into());
+        return Err(UsageError(
+            "no images were deleted; use --force to delete the images listed above".into(),
+        )
+        .into());
     }
     Ok(())
 }

@@ -2,24 +2,24 @@
 //! contacted by a node, not by the client.
 
 use super::{build, report};
-use crate::client::{Client, Patience};
+use crate::client::{Client, RetryPolicy};
 use crate::error::CallError;
 use crate::output::escape::printable;
-use crate::output::progress::Waiting;
+use crate::output::progress::Spinner;
 use crate::output::text::bytes;
-use crate::output::{Format, Out, table};
+use crate::output::{Format, Printer, table};
 use anyhow::Context;
 use dray_model::image::{PullPolicy, is_host};
 use dray_proto::status::details;
-use dray_proto::v1::image_news::News;
+use dray_proto::v1::image_event::Event;
 use dray_proto::v1::registries_client::RegistriesClient;
-use dray_proto::v1::{CopyImageRequest, Image, ImageNews, ImageProgress, PullRequest, SearchRequest};
+use dray_proto::v1::{CopyImageRequest, Image, ImageEvent, ImageProgress, PullRequest, SearchRequest};
 use serde_json::json;
 use std::time::{Duration, Instant};
 use tonic::Streaming;
 
 /// Interval between progress lines when the output isn't a terminal.
-const PROGRESS_LINE_PERIOD: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 const PULL_EXAMPLES: &str = "\
 Examples:
@@ -101,11 +101,11 @@ pub(super) struct SearchArgs {
 }
 
 /// Pulls a container's image into the cluster if its pull policy requires it.
-pub(crate) async fn ensure(
+pub(crate) async fn ensure_image(
     client: &Client,
     image: &str,
     policy: PullPolicy,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let if_missing = match policy {
         PullPolicy::Never => return Ok(()),
@@ -121,14 +121,14 @@ pub(crate) async fn ensure(
             ));
         }
         // Drop the context: an unreachable scheduler has nothing to do with the image.
-        Some(CallError::NoAnswer { .. }) => return Err(error.downcast::<CallError>()?.into()),
+        Some(CallError::Unreachable { .. }) => return Err(error.downcast::<CallError>()?.into()),
         Some(CallError::Refused(_)) | None => return Err(error),
     }
     Ok(())
 }
 
 /// Runs `clusterctl image pull`.
-pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let mut images = Vec::new();
     for reference in &args.references {
         let (platform, node) =
@@ -140,7 +140,7 @@ pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Out) -> any
 }
 
 /// Runs `clusterctl image push`.
-pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let target = args.target.as_ref().unwrap_or(&args.source);
     // podman names locally built images `localhost/NAME`, so `localhost` isn't treated as a registry.
     if !target.split_once('/').is_some_and(|(host, _)| is_host(host) && host != "localhost") {
@@ -149,20 +149,21 @@ pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Out) -> any
     }
     let request = CopyImageRequest { source: args.source.clone(), target: target.clone() };
     let what = format!("pushing {} from the cluster to {target}", args.source);
-    let pushing = async |out: &mut Out| {
-        let news =
+    let pushing = async |out: &mut Printer| {
+        let events =
             client.call(async |channel| RegistriesClient::new(channel).push(request.clone()).await).await?;
-        follow(news, &what, out).await
+        follow(events, &what, out).await
     };
-    let image = crate::wait::within(client, "waiting for the push", out, pushing).await.context(what)?;
+    let image =
+        crate::wait::with_timeout(client, "waiting for the push", out, pushing).await.context(what)?;
     report(out, vec![image], "pushed from the cluster", args.output)
 }
 
 /// Runs `clusterctl image search`.
-pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = SearchRequest { term: args.term.clone(), tags: args.tags };
     let ask = async |channel| RegistriesClient::new(channel).search(request.clone()).await;
-    let found = client.call_with(Patience::Short, None, ask).await?.results;
+    let found = client.call_with(RetryPolicy::FailFast, None, ask).await?.results;
     let items: Vec<_> =
         found.iter().map(|one| json!({ "name": one.name, "description": one.description })).collect();
     match args.output {
@@ -177,32 +178,33 @@ pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) ->
     Ok(())
 }
 
-async fn pull_one(client: &Client, request: &PullRequest, out: &mut Out) -> anyhow::Result<Image> {
+async fn pull_one(client: &Client, request: &PullRequest, out: &mut Printer) -> anyhow::Result<Image> {
     let what = format!("pulling {}", request.reference);
-    let news = client.call(async |channel| RegistriesClient::new(channel).pull(request.clone()).await).await;
-    let pulling = async |out: &mut Out| follow(news?, &what, out).await;
-    crate::wait::within(client, "waiting for the pull", out, pulling).await.context(what)
+    let events =
+        client.call(async |channel| RegistriesClient::new(channel).pull(request.clone()).await).await;
+    let pulling = async |out: &mut Printer| follow(events?, &what, out).await;
+    crate::wait::with_timeout(client, "waiting for the pull", out, pulling).await.context(what)
 }
 
 /// Shows the progress of a pull or push until it completes. `what` prefixes each progress line.
-async fn follow(mut news: Streaming<ImageNews>, what: &str, out: &mut Out) -> anyhow::Result<Image> {
-    let mut line = Waiting::new(out);
+async fn follow(mut events: Streaming<ImageEvent>, what: &str, out: &mut Printer) -> anyhow::Result<Image> {
+    let mut line = Spinner::new(out);
     let mut next_line = Instant::now();
     loop {
-        let next = news.message().await.map_err(|status| CallError::Refused(status.into()))?;
-        match next.context("the scheduler closed the stream unexpectedly; try again")?.news {
-            Some(News::Done(image)) => return Ok(image),
-            Some(News::Note(note)) => line.keep(out, &format!("{what}: {}", printable(&note, ""))),
-            Some(News::Progress(ImageProgress { total_bytes: 0, .. })) => {
-                line.say(out, format!("{what}: contacting the registry"))
+        let next = events.message().await.map_err(|status| CallError::Refused(status.into()))?;
+        match next.context("the scheduler closed the stream unexpectedly; try again")?.event {
+            Some(Event::Done(image)) => return Ok(image),
+            Some(Event::Note(note)) => line.print_above(out, &format!("{what}: {}", printable(&note, ""))),
+            Some(Event::Progress(ImageProgress { total_bytes: 0, .. })) => {
+                line.set_message(out, format!("{what}: contacting the registry"))
             }
-            Some(News::Progress(ImageProgress { done_bytes, total_bytes }))
+            Some(Event::Progress(ImageProgress { done_bytes, total_bytes }))
                 if out.is_live() || done_bytes == total_bytes || Instant::now() >= next_line =>
             {
-                line.say(out, format!("{what}: {} of {}", bytes(done_bytes), bytes(total_bytes)));
-                next_line = Instant::now() + PROGRESS_LINE_PERIOD;
+                line.set_message(out, format!("{what}: {} of {}", bytes(done_bytes), bytes(total_bytes)));
+                next_line = Instant::now() + PROGRESS_LINE_INTERVAL;
             }
-            Some(News::Progress(_)) | None => {}
+            Some(Event::Progress(_)) | None => {}
         }
     }
 }

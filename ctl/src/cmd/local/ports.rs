@@ -2,8 +2,8 @@
 
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::object::{Kind, Object};
-use crate::watch::{Change, Watch};
+use crate::object::{Object, ObjectKind};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::{Context as _, Result, bail};
 use container_network::NetNs;
 use dray_local::{Cluster, Member, sockets};
@@ -22,18 +22,18 @@ use tokio::task::JoinHandle;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to retry if no node accepts the connection. The port may have just been published, or its task
 /// just replaced.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between rounds of connection attempts.
-const DIAL_PAUSE: Duration = Duration::from_millis(50);
+const DIAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before retrying to bind a port that another process is using.
-const BIND_PAUSE: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before reopening the workload watch.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens connections to the published ports of a local cluster's nodes.
-struct Door {
+struct NodeDialer {
     /// Path of the client machine's network namespace, from which connections are opened.
-    client: PathBuf,
+    client_netns: PathBuf,
     nodes: Vec<Member>,
     /// Index in `nodes` of the node that last accepted a connection.
     last: AtomicUsize,
@@ -44,30 +44,35 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let layout = cluster.layout();
     let client = Member::parse("client").context("local cluster has no client member")?;
     let nodes = (1..=layout.nodes).map(Member::node).collect();
-    let door = Arc::new(Door { client: layout.netns(client), nodes, last: AtomicUsize::new(0) });
+    let dialer =
+        Arc::new(NodeDialer { client_netns: layout.netns(client), nodes, last: AtomicUsize::new(0) });
     let mut open = BTreeMap::new();
     loop {
         // There is no scheduler socket yet while the cluster is starting.
         if let Some(socket) = sockets(&layout.dir).into_iter().next() {
             let connection = Connection { socket: Some(socket), ..Connection::default() };
-            if let Err(error) = follow(&Client::new(&connection)?, &door, &mut open).await {
+            if let Err(error) = follow(&Client::new(&connection)?, &dialer, &mut open).await {
                 eprintln!("failed to watch workloads for published ports: {error:#}");
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(WATCH_RETRY_INTERVAL).await;
     }
 }
 
 /// Watches workloads, and starts or stops listeners to match their published ports.
-async fn follow(client: &Client, door: &Arc<Door>, open: &mut BTreeMap<u16, JoinHandle<()>>) -> Result<()> {
-    let mut workloads = Watch::open(client, Kind::Workload, "").await?;
+async fn follow(
+    client: &Client,
+    dialer: &Arc<NodeDialer>,
+    open: &mut BTreeMap<u16, JoinHandle<()>>,
+) -> Result<()> {
+    let mut workloads = Watch::open(client, ObjectKind::Workload, "").await?;
     let mut published: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     loop {
         match workloads.next().await? {
-            Change::Now(object) => drop(published.insert(object.name(), ports(&object))),
-            Change::Removed(object) => drop(published.remove(&object.name())),
-            Change::Restarted => published.clear(),
-            Change::Synced => {}
+            WatchEvent::Updated(object) => drop(published.insert(object.name(), ports(&object))),
+            WatchEvent::Removed(object) => drop(published.remove(&object.name())),
+            WatchEvent::Restarted => published.clear(),
+            WatchEvent::Synced => {}
         }
         let wanted: BTreeSet<u16> = published.values().flatten().copied().collect();
         open.retain(|port, serving| {
@@ -78,7 +83,7 @@ async fn follow(client: &Client, door: &Arc<Door>, open: &mut BTreeMap<u16, Join
             stays
         });
         for port in wanted {
-            open.entry(port).or_insert_with(|| tokio::spawn(serve(port, door.clone())));
+            open.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
         }
     }
 }
@@ -93,19 +98,19 @@ fn ports(object: &Object) -> BTreeSet<u16> {
     published.filter_map(|port| u16::try_from(port.publish).ok()).collect()
 }
 
-async fn serve(port: u16, door: Arc<Door>) {
+async fn serve(port: u16, dialer: Arc<NodeDialer>) {
     let listener = loop {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
             Ok(listener) => break listener,
             Err(error) => eprintln!("failed to listen on localhost:{port}: {error}"),
         }
-        tokio::time::sleep(BIND_PAUSE).await;
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     };
     eprintln!("forwarding localhost:{port} to the cluster");
     while let Ok((mut stream, _)) = listener.accept().await {
-        let door = door.clone();
+        let dialer = dialer.clone();
         tokio::spawn(async move {
-            let dialled = tokio::task::spawn_blocking(move || door.dial(port)).await;
+            let dialled = tokio::task::spawn_blocking(move || dialer.dial(port)).await;
             match dialled.map_err(anyhow::Error::from).and_then(|dialled| dialled) {
                 // Ignore errors: either side may close the connection at any time.
                 Ok(mut inside) => drop(copy_bidirectional(&mut stream, &mut inside).await),
@@ -115,18 +120,18 @@ async fn serve(port: u16, door: Arc<Door>) {
     }
 }
 
-impl Door {
+impl NodeDialer {
     /// Connects to a published port on any node that accepts the connection.
     fn dial(&self, port: u16) -> Result<TcpStream> {
-        let ends = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + DIAL_TIMEOUT;
         let connect = || loop {
             match self.try_all(port) {
                 Some(stream) => return Ok(stream),
-                None if Instant::now() > ends => bail!("no node accepted the connection"),
-                None => std::thread::sleep(DIAL_PAUSE),
+                None if Instant::now() > deadline => bail!("no node accepted the connection"),
+                None => std::thread::sleep(DIAL_RETRY_INTERVAL),
             }
         };
-        let stream = NetNs::open(&self.client)?.run(connect)??;
+        let stream = NetNs::open(&self.client_netns)?.run(connect)??;
         stream.set_nonblocking(true)?;
         Ok(TcpStream::from_std(stream)?)
     }

@@ -1,14 +1,14 @@
 //! `local status`: prints one row for each scheduler and node of a local cluster.
 
-use crate::output::{Format, Out};
+use crate::output::{Format, Printer};
 use anyhow::Result;
-use dray_local::{Cluster, Layout, Member, State};
+use dray_local::{Cluster, Layout, Member, MemberState};
 use serde::Serialize;
 use std::process::ExitCode;
 
 /// The status of one member of a local cluster.
 #[derive(Debug, Serialize)]
-struct Line {
+struct MemberStatus {
     name: String,
     health: &'static str,
     /// PID of the member's process, if it is running.
@@ -22,24 +22,24 @@ struct Line {
 }
 
 /// Prints the status of all members. The exit code is 1 if any is unhealthy or disconnected.
-pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Out) -> Result<ExitCode> {
-    let states = cluster.look().await?;
-    let lines: Vec<Line> =
-        states.iter().map(|(&member, state)| line(cluster.layout(), member, state)).collect();
+pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Printer) -> Result<ExitCode> {
+    let states = cluster.status().await?;
+    let lines: Vec<MemberStatus> =
+        states.iter().map(|(&member, state)| member_status(cluster.layout(), member, state)).collect();
     match format {
         Format::Data(encoding) => out.data(encoding, &lines)?,
         Format::Name => lines.iter().try_for_each(|line| out.line(&line.name))?,
         Format::Table | Format::Wide => table(&lines, out)?,
     }
-    let well = states.values().all(|state| state.health.is_good() && state.is_connected);
-    Ok(if well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let healthy = states.values().all(|state| state.health.is_healthy() && state.is_connected);
+    Ok(if healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn line(layout: &Layout, member: Member, state: &State) -> Line {
+fn member_status(layout: &Layout, member: Member, state: &MemberState) -> MemberStatus {
     let netns = layout.netns(member);
-    Line {
+    MemberStatus {
         name: member.to_string(),
-        health: state.health.word(),
+        health: state.health.as_str(),
         pid: state.pid,
         address: match member.has_process() {
             true => member.listen().to_string(),
@@ -51,7 +51,7 @@ fn line(layout: &Layout, member: Member, state: &State) -> Line {
     }
 }
 
-fn table(lines: &[Line], out: &mut Out) -> Result<()> {
+fn table(lines: &[MemberStatus], out: &mut Printer) -> Result<()> {
     let widest = lines.iter().map(|line| line.netns.len()).max().unwrap_or_default();
     out.line(format_args!(
         "{:<13} {:<10} {:>8}  {:<18} {:<widest$}  LOG",
@@ -61,7 +61,7 @@ fn table(lines: &[Line], out: &mut Out) -> Result<()> {
         let cut_off = !line.connected && line.pid.is_some();
         let health = if cut_off { "cut off" } else { line.health };
         let pid = line.pid.map_or("-".to_owned(), |pid| pid.to_string());
-        let Line { name, address, netns, log, .. } = line;
+        let MemberStatus { name, address, netns, log, .. } = line;
         out.line(format_args!("{name:<13} {health:<10} {pid:>8}  {address:<18} {netns:<widest$}  {log}"))?;
     }
     Ok(())

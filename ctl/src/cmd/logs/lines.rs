@@ -3,28 +3,28 @@
 use dray_proto::v1::{LogLine, Stream};
 
 /// Length at which an unterminated line is emitted anyway, to bound memory use.
-const LINE_BYTES_MAX: usize = 64 << 20;
+const MAX_LINE_BYTES: usize = 64 << 20;
 
 /// Buffers the incomplete line of each stream of a log, with its timestamp.
 #[derive(Default)]
-pub(super) struct Lines(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
+pub(super) struct LineAssembler(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
 
-impl Lines {
+impl LineAssembler {
     /// Appends a fragment, and returns the line if it is now complete.
     pub(super) fn add(&mut self, piece: &LogLine) -> Option<LogLine> {
         let (_, text) = self.0.entry(piece.stream()).or_insert((piece.at_ms, Vec::new()));
         text.extend_from_slice(&piece.text);
-        let is_whole = text.ends_with(b"\n") || text.len() >= LINE_BYTES_MAX;
-        if is_whole { self.0.remove_entry(&piece.stream()).map(ended) } else { None }
+        let is_whole = text.ends_with(b"\n") || text.len() >= MAX_LINE_BYTES;
+        if is_whole { self.0.remove_entry(&piece.stream()).map(terminate_line) } else { None }
     }
 
     /// Returns the remaining incomplete lines, each terminated with a newline.
-    pub(super) fn rest(self) -> impl Iterator<Item = LogLine> {
-        self.0.into_iter().map(ended)
+    pub(super) fn finish(self) -> impl Iterator<Item = LogLine> {
+        self.0.into_iter().map(terminate_line)
     }
 }
 
-fn ended((stream, (at_ms, mut text)): (Stream, (u64, Vec<u8>))) -> LogLine {
+fn terminate_line((stream, (at_ms, mut text)): (Stream, (u64, Vec<u8>))) -> LogLine {
     if !text.ends_with(b"\n") {
         text.push(b'\n');
     }

@@ -2,37 +2,40 @@
 //! only the source node can thaw the task, which may take minutes.
 
 use crate::client::Client;
-use crate::object::{self, Kind, Object, is_running, task_status};
-use crate::output::Out;
-use crate::output::progress::Waiting;
-use dray_proto::v1::{Migration, Motion, Task};
+use crate::object::{self, Object, ObjectKind, is_running, task_status};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use dray_proto::v1::{Migration, Task, TransferPhase};
 use std::time::Duration;
 use tonic::Code;
 
-const THAW_LOOK_PAUSE: Duration = Duration::from_millis(100);
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the source node has released the task, or has stopped sending heartbeats.
-pub(super) async fn until_let_go(
+pub(super) async fn wait_until_released(
     client: &Client,
     migration: &Migration,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let mut waiting = Waiting::new(out);
+    let mut waiting = Spinner::new(out);
     let is_held = |task: Task| {
-        task.motion() != Motion::Unspecified
+        task.transfer_phase() != TransferPhase::Unspecified
             && task.epoch == migration.epoch
             && task.migration.is_empty()
             && !task.silent
     };
     while task(client, migration).await?.is_some_and(is_held) {
-        waiting.say(out, format!("{}: waiting for {} to resume the task", migration.task, migration.source));
-        tokio::time::sleep(THAW_LOOK_PAUSE).await;
+        waiting.set_message(
+            out,
+            format!("{}: waiting for {} to resume the task", migration.task, migration.source),
+        );
+        tokio::time::sleep(THAW_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Describes the task's current state, such as `is still running on node-1`.
-pub(super) async fn fate(client: &Client, migration: &Migration) -> anyhow::Result<String> {
+pub(super) async fn describe_task_state(client: &Client, migration: &Migration) -> anyhow::Result<String> {
     let Some(task) = task(client, migration).await? else { return Ok("was deleted".into()) };
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
     let is_same_run =
@@ -45,7 +48,7 @@ pub(super) async fn fate(client: &Client, migration: &Migration) -> anyhow::Resu
 }
 
 async fn task(client: &Client, migration: &Migration) -> anyhow::Result<Option<Task>> {
-    match object::get(client, Kind::Task, &migration.task).await {
+    match object::get(client, ObjectKind::Task, &migration.task).await {
         Ok(Object::Task(task)) => Ok(Some(task)),
         Err(error) if error.code() != Some(Code::NotFound) => Err(error.into()),
         Ok(_) | Err(_) => Ok(None),

@@ -1,15 +1,15 @@
 //! Shows the progress of migrations until they finish.
 
-use super::{aborted, path};
+use super::{aborted, format_route};
 use crate::client::Client;
 use crate::error::{CallError, Refusal};
-use crate::object::{Kind, Object};
-use crate::output::migration::{figures, phases, reason, rounds, steps};
-use crate::output::progress::Phases;
+use crate::object::{Object, ObjectKind};
+use crate::output::migration::{migration_stats, phases, reason, rounds, steps};
+use crate::output::progress::MigrationDisplay;
 use crate::output::text::micros;
-use crate::output::{Format, Out};
-use crate::wait::{unless_interrupted, within};
-use crate::watch::{Change, Watch};
+use crate::output::{Format, Printer};
+use crate::wait::{unless_interrupted, with_timeout};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_proto::v1::{Migration, MigrationPhase};
 use std::collections::BTreeMap;
@@ -18,20 +18,20 @@ use std::time::Duration;
 use tonic::Status;
 
 /// How long to wait for the source nodes to clean up after the tasks have migrated.
-const CLEANING: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shows progress until all migrations have finished. Returns `None` on Ctrl-C.
-pub(in crate::cmd) async fn until_ended(
+pub(in crate::cmd) async fn wait_until_finished(
     begun: &[Migration],
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<Option<Vec<Migration>>> {
     let names: Vec<&str> = begun.iter().map(|migration| migration.name.as_str()).collect();
     let what = format!("waiting for migration/{} (still in progress)", names.join(", "));
-    let over = within(client, &what, out, async |out| {
-        let ended = until_over(client, &names, out).await?;
+    let over = with_timeout(client, &what, out, async |out| {
+        let ended = watch_progress(client, &names, out).await?;
         for migration in ended.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted) {
-            aborted::until_let_go(client, migration, out).await?;
+            aborted::wait_until_released(client, migration, out).await?;
         }
         Ok(ended)
     });
@@ -42,7 +42,7 @@ pub(in crate::cmd) async fn until_ended(
             out.note(format_args!(
                 "migration/{name} is still in progress: {}; run `clusterctl cancel {name}` to cancel it, \
                  or `clusterctl describe migration {name}` to see its progress",
-                path(migration)
+                format_route(migration)
             ));
         }
     }
@@ -56,11 +56,11 @@ pub(in crate::cmd) fn exit_code(ended: &[Migration]) -> ExitCode {
 }
 
 /// Prints the outcome of each migration.
-pub(in crate::cmd) async fn sum_up(
+pub(in crate::cmd) async fn print_summaries(
     client: &Client,
     ended: &[Migration],
     format: Format,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     for migration in ended {
         summary(client, migration, format == Format::Wide, out).await?;
@@ -69,28 +69,32 @@ pub(in crate::cmd) async fn sum_up(
 }
 
 /// Shows progress until all migrations have finished and their source nodes have cleaned up.
-async fn until_over(client: &Client, names: &[&str], out: &mut Out) -> anyhow::Result<Vec<Migration>> {
-    let mut watch = Watch::open(client, Kind::Migration, "").await?;
-    let mut phases = Phases::new(out, names.len() > 1);
+async fn watch_progress(
+    client: &Client,
+    names: &[&str],
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Migration>> {
+    let mut watch = Watch::open(client, ObjectKind::Migration, "").await?;
+    let mut phases = MigrationDisplay::new(out, names.len() > 1);
     let mut last: BTreeMap<String, Migration> = BTreeMap::new();
     loop {
         // Cancel-safe: `next` holds no change across an await.
-        let change = match tokio::time::timeout(CLEANING, watch.next()).await {
+        let change = match tokio::time::timeout(CLEANUP_TIMEOUT, watch.next()).await {
             Ok(change) => change.context("failed to watch the migration")?,
-            Err(_) if all(names, &last, runs) => break,
+            Err(_) if all(names, &last, only_cleanup_remains) => break,
             Err(_) => continue,
         };
         match change {
-            Change::Now(Object::Migration(migration)) if names.contains(&migration.name.as_str()) => {
+            WatchEvent::Updated(Object::Migration(migration)) if names.contains(&migration.name.as_str()) => {
                 phases.update(out, &migration);
                 last.insert(migration.name.clone(), migration);
-                if all(names, &last, is_over) {
+                if all(names, &last, is_cleaned_or_aborted) {
                     break;
                 }
             }
-            Change::Removed(object) if names.contains(&object.name().as_str()) => break,
-            Change::Synced if last.is_empty() => break,
-            Change::Now(_) | Change::Removed(_) | Change::Synced | Change::Restarted => {}
+            WatchEvent::Removed(object) if names.contains(&object.name().as_str()) => break,
+            WatchEvent::Synced if last.is_empty() => break,
+            WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced | WatchEvent::Restarted => {}
         }
     }
     let missing =
@@ -103,20 +107,25 @@ fn all(names: &[&str], last: &BTreeMap<String, Migration>, condition: fn(&Migrat
     names.iter().all(|name| last.get(*name).is_some_and(condition))
 }
 
-fn is_over(migration: &Migration) -> bool {
+fn is_cleaned_or_aborted(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Cleaned | MigrationPhase::Aborted)
 }
 
 /// Whether the migration is complete except possibly for cleanup on the source node.
-fn runs(migration: &Migration) -> bool {
-    crate::output::migration::is_over(migration)
+fn only_cleanup_remains(migration: &Migration) -> bool {
+    crate::output::migration::is_finished(migration)
 }
 
 /// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases, rounds, steps
 /// and statistics.
-async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut Out) -> anyhow::Result<()> {
+async fn summary(
+    client: &Client,
+    migration: &Migration,
+    wide: bool,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     if wide {
-        for table in [phases(migration), rounds(migration), steps(migration), figures(migration)] {
+        for table in [phases(migration), rounds(migration), steps(migration), migration_stats(migration)] {
             if !table.is_empty() {
                 out.line(format_args!("{}\n", table.trim_end()))?;
             }
@@ -127,14 +136,18 @@ async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut O
         MigrationPhase::Aborted => {
             out.warning(format_args!("migration/{name} was aborted: {}", reason(failure)));
             if failure.lines().nth(1).is_some() {
-                out.note(format_args!("run `clusterctl describe migration {name}` to see the end of the CRIU log"));
+                out.note(format_args!(
+                    "run `clusterctl describe migration {name}` to see the end of the CRIU log"
+                ));
             }
-            let fate = aborted::fate(client, migration).await?;
-            out.line(format_args!("task/{task} {fate}"))?;
+            let state = aborted::describe_task_state(client, migration).await?;
+            out.line(format_args!("task/{task} {state}"))?;
             return Ok(());
         }
         MigrationPhase::Resumed | MigrationPhase::Filled => {
-            out.warning(format_args!("{source} has not removed the task's files yet; it will clean them up later"));
+            out.warning(format_args!(
+                "{source} has not removed the task's files yet; it will clean them up later"
+            ));
         }
         MigrationPhase::Unspecified
         | MigrationPhase::Requested
@@ -147,10 +160,10 @@ async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut O
         | MigrationPhase::Committed
         | MigrationPhase::Cleaned => {}
     }
-    let stood = match migration.freeze_us {
+    let frozen = match migration.freeze_us {
         0 => String::new(),
         freeze_us => format!(" (frozen for {})", micros(freeze_us)),
     };
-    out.line(format_args!("task/{task} migrated to {target}{stood}"))?;
+    out.line(format_args!("task/{task} migrated to {target}{frozen}"))?;
     Ok(())
 }

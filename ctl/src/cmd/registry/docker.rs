@@ -19,32 +19,38 @@ pub(super) fn credentials(host: &str) -> Result<(String, String)> {
         .or_else(home)
         .context("failed to determine the home directory; set DOCKER_CONFIG")?;
     let file = dir.join("config.json");
-    let find = || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, ask_helper);
+    let find = || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, run_credential_helper);
     find().with_context(|| format!("failed to get the credentials for {host} from {}", file.display()))
 }
 
-fn find(config: &Value, host: &str, ask: impl Fn(&str, &str) -> Result<Value>) -> Result<(String, String)> {
+fn find(
+    config: &Value,
+    host: &str,
+    run_helper: impl Fn(&str, &str) -> Result<Value>,
+) -> Result<(String, String)> {
     let key = if host == DOCKER_HUB { DOCKER_HUB_KEY } else { host };
     let helper = config["credHelpers"][key].as_str().or(config["credsStore"].as_str());
     if let Some(helper) = helper.filter(|name| !name.is_empty()) {
-        let answer = ask(helper, key)?;
-        let field =
-            |name| answer[name].as_str().with_context(|| format!("the credential helper's response has no {name} field"));
-        ensure!(
-            field("Username")? != "<token>",
-            "identity tokens are not supported; log in with --username"
-        );
+        let response = run_helper(helper, key)?;
+        let field = |name| {
+            response[name]
+                .as_str()
+                .with_context(|| format!("the credential helper's response has no {name} field"))
+        };
+        ensure!(field("Username")? != "<token>", "identity tokens are not supported; log in with --username");
         return Ok((field("Username")?.into(), field("Secret")?.into()));
     }
-    let stored = config["auths"][key]["auth"].as_str().context("no credentials found; run `docker login` first")?;
+    let stored =
+        config["auths"][key]["auth"].as_str().context("no credentials found; run `docker login` first")?;
     let stored = String::from_utf8(BASE64_STANDARD.decode(stored)?)?;
-    let (username, password) = stored.split_once(':').context("invalid `auth` entry: expected USER:PASSWORD")?;
+    let (username, password) =
+        stored.split_once(':').context("invalid `auth` entry: expected USER:PASSWORD")?;
     ensure!(!password.is_empty(), "the stored credentials have no password; log in with --username");
     Ok((username.into(), password.into()))
 }
 
 /// Runs `docker-credential-HELPER get`, which reads the registry name from stdin and prints JSON.
-fn ask_helper(helper: &str, key: &str) -> Result<Value> {
+fn run_credential_helper(helper: &str, key: &str) -> Result<Value> {
     let program = format!("docker-credential-{helper}");
     let mut command = Command::new(&program);
     let child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
@@ -62,7 +68,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_helper_comes_before_the_store_and_the_store_before_the_file() {
+    fn prefers_cred_helpers_then_creds_store_then_auths() {
         let login = |config: &Value, host| {
             let ask = |helper: &str, key: &str| Ok(json!({"Username": helper, "Secret": key}));
             find(config, host, ask).map(|(username, password)| format!("{username} {password}")).ok()

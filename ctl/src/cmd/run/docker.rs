@@ -6,7 +6,7 @@ use dray_proto::v1::EnvVar;
 use std::path::PathBuf;
 
 /// Parses a memory size in manifest units (`64Mi`, `64M`) or Docker's binary units (`64m`, `2g`, `512mb`).
-pub(super) fn memory(text: &str) -> Result<MemoryBytes, QuantityError> {
+pub(super) fn parse_memory(text: &str) -> Result<MemoryBytes, QuantityError> {
     text.parse().or_else(|error| {
         let lower = text.to_ascii_lowercase();
         let amount = lower.strip_suffix('b').unwrap_or(&lower).to_ascii_uppercase();
@@ -24,10 +24,10 @@ pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result
         let lines =
             text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
         // As in Docker, quotes are part of the value, and a bare name that isn't set locally is skipped.
-        all.extend(lines.filter_map(|line| super::variable(line).ok()));
+        all.extend(lines.filter_map(|line| super::parse_env_var(line).ok()));
     }
     for flag in flags {
-        all.push(super::variable(flag)?);
+        all.push(super::parse_env_var(flag)?);
     }
     let mut unique: Vec<EnvVar> = Vec::new();
     for variable in all {
@@ -42,13 +42,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_dockers_units_too() {
+    fn parses_docker_size_units() {
         for (text, bytes) in
             [("64m", 64 << 20), ("1.5g", 3 << 29), ("512MB", 512 << 20), ("64Mi", 64 << 20), ("9b", 9)]
         {
-            assert_eq!(memory(text).unwrap(), MemoryBytes(bytes), "{text}");
+            assert_eq!(parse_memory(text).unwrap(), MemoryBytes(bytes), "{text}");
         }
-        assert!(memory("64x").is_err());
+        assert!(parse_memory("64x").is_err());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! value.
 
 use anyhow::{Context as _, Result, ensure};
-use dray_model::secret::Entries;
+use dray_model::secret::SecretEntries;
 use dray_model::validate::SECRET_BYTES_MAX;
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, tcgetattr, tcsetattr};
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use std::path::Path;
 /// The byte that a terminal sends for Ctrl-C.
 const CTRL_C: u8 = 3;
 /// Maximum line length of a terminal in canonical mode (termios(3)).
-const LINE_BYTES_MAX: usize = 4096;
+const MAX_TTY_LINE_BYTES: usize = 4096;
 
 /// Flags that specify the sources of the values.
 #[derive(Debug, clap::Args)]
@@ -32,19 +32,20 @@ pub(super) struct Args {
 }
 
 impl Args {
-    pub(super) fn read(&self) -> Result<Entries> {
+    pub(super) fn read(&self) -> Result<SecretEntries> {
         let mut pairs = Vec::new();
         for argument in &self.from_file {
             pairs.extend(files(argument)?);
         }
         for literal in &self.from_literal {
-            let (key, value) = literal.split_once('=').context("invalid --from-literal: must be KEY=VALUE")?;
+            let (key, value) =
+                literal.split_once('=').context("invalid --from-literal: must be KEY=VALUE")?;
             pairs.push((key.to_owned(), value.into()));
         }
         if let Some(key) = &self.from_stdin {
-            pairs.push((key.clone(), input(key).context("failed to read the value from stdin")?));
+            pairs.push((key.clone(), read_stdin(key).context("failed to read the value from stdin")?));
         }
-        let mut entries = Entries::new();
+        let mut entries = SecretEntries::new();
         for (key, value) in pairs {
             ensure!(entries.insert(key.clone(), value).is_none(), "duplicate key {key:?}");
         }
@@ -58,7 +59,8 @@ fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
     match argument.split_once('=') {
         Some((key, path)) => Ok(vec![(key.into(), file(path.as_ref())?)]),
         None if Path::new(argument).is_dir() => {
-            let entries = fs::read_dir(argument).with_context(|| format!("failed to read directory {argument}"))?;
+            let entries =
+                fs::read_dir(argument).with_context(|| format!("failed to read directory {argument}"))?;
             entries.map(|entry| named(&entry?.path())).collect()
         }
         None => Ok(vec![named(argument.as_ref())?]),
@@ -66,10 +68,13 @@ fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 fn file(path: &Path) -> Result<Vec<u8>> {
-    File::open(path).map_err(Into::into).and_then(limited).with_context(|| format!("failed to read {}", path.display()))
+    File::open(path)
+        .map_err(Into::into)
+        .and_then(read_limited)
+        .with_context(|| format!("failed to read {}", path.display()))
 }
 
-fn limited(from: impl Read) -> Result<Vec<u8>> {
+fn read_limited(from: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     from.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() <= SECRET_BYTES_MAX, "value exceeds the limit of {} KiB", SECRET_BYTES_MAX >> 10);
@@ -77,9 +82,9 @@ fn limited(from: impl Read) -> Result<Vec<u8>> {
 }
 
 /// Reads one value from standard input.
-fn input(prompt: &str) -> Result<Vec<u8>> {
-    let bytes = if stdin().is_terminal() { typed(prompt)? } else { limited(stdin())? };
-    let value = without_line_break(&bytes);
+fn read_stdin(prompt: &str) -> Result<Vec<u8>> {
+    let bytes = if stdin().is_terminal() { prompt_hidden(prompt)? } else { read_limited(stdin())? };
+    let value = strip_newline(&bytes);
     // Empty input usually means that the previous command in the pipeline failed.
     ensure!(!value.is_empty(), "the value is empty");
     Ok(value.to_vec())
@@ -87,14 +92,14 @@ fn input(prompt: &str) -> Result<Vec<u8>> {
 
 /// Prompts for a line with echo disabled. Ctrl-C ends the line instead of raising SIGINT, so the terminal is
 /// always restored.
-fn typed(prompt: &str) -> Result<Vec<u8>> {
+fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
     let before = tcgetattr(stdin())?;
     let mut silent = before.clone();
     silent.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
     silent.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
     tcsetattr(stdin(), SetArg::TCSANOW, &silent)?;
     eprint!("{prompt}: ");
-    let mut line = vec![0; LINE_BYTES_MAX];
+    let mut line = vec![0; MAX_TTY_LINE_BYTES];
     let length = stdin().read(&mut line);
     let unread = rustix::io::ioctl_fionread(stdin());
     // TCSAFLUSH discards any further pasted lines, so that they don't reach the shell.
@@ -102,13 +107,16 @@ fn typed(prompt: &str) -> Result<Vec<u8>> {
     eprintln!();
     line.truncate(length?);
     ensure!(line.last() != Some(&CTRL_C), "interrupted");
-    ensure!(unread? == 0 && line.len() < LINE_BYTES_MAX, "terminal input must be a single short line; use a pipe or --from-file instead");
+    ensure!(
+        unread? == 0 && line.len() < MAX_TTY_LINE_BYTES,
+        "terminal input must be a single short line; use a pipe or --from-file instead"
+    );
     Ok(line)
 }
 
 /// Strips the trailing newline from a single line of text, such as the one `echo` adds to a password.
 /// Multi-line and binary input is returned unchanged.
-fn without_line_break(bytes: &[u8]) -> &[u8] {
+fn strip_newline(bytes: &[u8]) -> &[u8] {
     match str::from_utf8(bytes).map(|text| text.lines().collect::<Vec<_>>()).as_deref() {
         Ok([line]) => line.as_bytes(),
         Ok(_) | Err(_) => bytes,
@@ -120,11 +128,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_single_line_of_text_loses_its_line_break() {
+    fn strips_newline_from_single_line_only() {
         let table: [(&[u8], &[u8]); 4] =
             [(b"a \n", b"a "), (b"a\r\n", b"a"), (b"a\nb\n", b"a\nb\n"), (b"\xff\n", b"\xff\n")];
         for (given, value) in table {
-            assert_eq!(without_line_break(given), value);
+            assert_eq!(strip_newline(given), value);
         }
     }
 }

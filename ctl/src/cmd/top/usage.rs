@@ -1,10 +1,10 @@
 //! `top nodes` and `top tasks`: show used and reserved resources, as seen by the balancer.
 
-use crate::client::{ANSWER_BYTES, Client};
-use crate::object::{self, Kind, Object};
-use crate::output::text::{bytes, processors, share};
-use crate::output::{Out, table};
-use crate::stream::container::Listing;
+use crate::client::{Client, RESPONSE_BYTES_MAX};
+use crate::object::{self, Object, ObjectKind};
+use crate::output::text::{bytes, cpu_cores, share};
+use crate::output::{Printer, table};
+use crate::stream::container::ReportFormat;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{ListTaskUsageRequest, MeasuredTask, Node, Quantities};
 use serde_json::{Value, json};
@@ -26,17 +26,19 @@ const TASK_COLUMNS: [&str; 8] = [
 pub(super) async fn nodes(
     client: &Client,
     name: Option<&str>,
-    output: Listing,
-    out: &mut Out,
+    output: ReportFormat,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let all = match name {
-        Some(name) => vec![object::get(client, Kind::Node, name).await?],
-        None => object::list(client, Kind::Node, "").await?,
+        Some(name) => vec![object::get(client, ObjectKind::Node, name).await?],
+        None => object::list(client, ObjectKind::Node, "").await?,
     };
     let all = all.iter().filter_map(|node| if let Object::Node(node) = node { Some(node) } else { None });
     match output {
-        Listing::Table => Ok(out.bytes(table::plain(&NODE_COLUMNS, all.map(node_row).collect()).as_bytes())?),
-        Listing::Json => out.json(&json!({ "items": all.map(node_view).collect::<Vec<_>>() })),
+        ReportFormat::Table => {
+            Ok(out.bytes(table::plain(&NODE_COLUMNS, all.map(node_row).collect()).as_bytes())?)
+        }
+        ReportFormat::Json => out.json(&json!({ "items": all.map(node_view).collect::<Vec<_>>() })),
     }
 }
 
@@ -44,25 +46,25 @@ pub(super) async fn nodes(
 pub(super) async fn tasks(
     client: &Client,
     workload: Option<&str>,
-    output: Listing,
-    out: &mut Out,
+    output: ReportFormat,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     if let Some(name) = workload {
-        object::get(client, Kind::Workload, name).await?;
+        object::get(client, ObjectKind::Workload, name).await?;
     }
-    let all = measured(client, workload.unwrap_or_default(), "").await?;
+    let all = fetch_task_usage(client, workload.unwrap_or_default(), "").await?;
     match output {
-        Listing::Table if all.is_empty() => {
+        ReportFormat::Table if all.is_empty() => {
             out.note("no task metrics available yet; they appear a few seconds after a task starts")
         }
-        Listing::Table => out.bytes(task_table(&all).as_bytes())?,
-        Listing::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
+        ReportFormat::Table => out.bytes(task_table(&all).as_bytes())?,
+        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
     }
     Ok(())
 }
 
 /// Fetches task usage, sorted by CPU in descending order. An empty `workload` or `node` matches all.
-pub(crate) async fn measured(
+pub(crate) async fn fetch_task_usage(
     client: &Client,
     workload: &str,
     node: &str,
@@ -70,7 +72,7 @@ pub(crate) async fn measured(
     let request = ListTaskUsageRequest { workload: workload.into(), node: node.into() };
     let list = async |channel| {
         BalancerClient::new(channel)
-            .max_decoding_message_size(ANSWER_BYTES)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .list_task_usage(request.clone())
             .await
     };
@@ -90,8 +92,8 @@ pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
         vec![
             task.task.clone(),
             task.node.clone(),
-            format!("{}{limited}", processors(usage.cpu_millis)),
-            processors(reserved.cpu_millis()),
+            format!("{}{limited}", cpu_cores(usage.cpu_millis)),
+            cpu_cores(reserved.cpu_millis()),
             bytes(usage.working_set_bytes),
             bytes(reserved.memory_bytes()),
             usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
@@ -109,7 +111,7 @@ fn node_row(node: &Node) -> Vec<String> {
     };
     [
         &[node.name.clone()][..],
-        &cells(Quantities::cpu_millis, processors),
+        &cells(Quantities::cpu_millis, cpu_cores),
         &cells(Quantities::memory_bytes, bytes),
     ]
     .concat()

@@ -3,12 +3,12 @@
 //! restic provides encryption, incremental storage, and backends such as local directories and S3. It runs on
 //! the client, so the key never leaves this machine.
 
-use super::file::{receive, say_imported, send};
+use super::file::{print_imported, receive, send};
 use super::list;
-use super::snapshots::{BackupGroup, Retention, Snapshot, choose};
+use super::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, select_backup};
 use crate::client::Client;
-use crate::error::Usage;
-use crate::output::Out;
+use crate::error::UsageError;
+use crate::output::Printer;
 use crate::output::text::bytes;
 use anyhow::{Context, bail, ensure};
 use dray_linux::clock::unix_ms;
@@ -51,16 +51,16 @@ is taken, the new volumes get the next free numeric suffix, and the command prin
 them to the task.";
 
 /// The restic host name that distinguishes Dray's backups from others in the repository.
-const HOST: &str = "dray";
+const RESTIC_HOST: &str = "dray";
 
 /// Maximum sleep with `--every`. Bounds how soon a failed backup is retried and `--all` notices a new volume.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Text in restic's error output when the repository doesn't exist.
-const MISSING: &str = "Is there a repository";
+const RESTIC_NO_REPOSITORY: &str = "Is there a repository";
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// Volume or task names. All volumes of a task are always backed up together
     #[arg(value_name = "VOLUME", required_unless_present = "all")]
     names: Vec<String>,
@@ -85,7 +85,7 @@ pub(crate) struct Backup {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// Name of the volume or task that was backed up
     #[arg(value_name = "VOLUME")]
     name: String,
@@ -97,17 +97,21 @@ pub(crate) struct Restore {
     snapshot: Option<String>,
     /// Restore for a different task, or restore a single volume under a different name
     #[arg(long = "as", value_name = "TASK[/NAME]")]
-    name_there: Option<String>,
+    restore_as: Option<String>,
 }
 
 /// Runs `clusterctl volume backup`. With `--every`, only a usage error in the first iteration ends the loop.
-pub(super) async fn backup(args: &Backup, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(super) async fn backup(
+    args: &BackupArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let Some(every) = args.every else { return Ok(save_due(args, true, client, out).await?.0) };
     let mut is_first = true;
     loop {
         let next = match save_due(args, is_first, client, out).await {
             Ok((_, next)) => next,
-            Err(error) if is_first && error.is::<Usage>() => return Err(error),
+            Err(error) if is_first && error.is::<UsageError>() => return Err(error),
             Err(error) => {
                 out.failure(&error.context("backup failed, will retry"));
                 every
@@ -121,10 +125,10 @@ pub(super) async fn backup(args: &Backup, client: &Client, out: &mut Out) -> any
 /// Backs up the volume groups that are due, continuing after failures. Returns the exit code and the time
 /// until the next backup is due.
 async fn save_due(
-    args: &Backup,
+    args: &BackupArgs,
     is_first: bool,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<(ExitCode, Duration)> {
     let (groups, unknown) = BackupGroup::select(&list(client).await?, &args.names);
     let mut code = ExitCode::SUCCESS;
@@ -158,10 +162,16 @@ async fn save_due(
     Ok((code, next))
 }
 
-async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out) -> anyhow::Result<u64> {
+async fn save(
+    group: &BackupGroup,
+    args: &BackupArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<u64> {
     let name = &group.name;
     let (file, tags) = (format!("{}.volumes", name.replace('/', ".")), group.tags().join(","));
-    let store = ["backup", "--quiet", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
+    let store =
+        ["backup", "--quiet", "--stdin", "--stdin-filename", &file, "--host", RESTIC_HOST, "--tag", &tags];
     let mut child = start(restic(&args.repo).args(store).stdin(Stdio::piped()))?;
     let mut stdin = child.stdin.take().context("failed to open restic's stdin")?;
     let received = receive_unchanged(group, &mut stdin, client, out).await;
@@ -176,7 +186,7 @@ async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out
         }
     }
     drop(stdin);
-    ended_well(&mut child).await?;
+    wait_for_success(&mut child).await?;
     received
 }
 
@@ -186,81 +196,90 @@ async fn receive_unchanged(
     group: &BackupGroup,
     to: &mut ChildStdin,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<u64> {
     let size_bytes = receive(client, &group.name, to, out).await?;
-    ensure!(group.is_among(&list(client).await?), "the volumes of {} were replaced during the backup", group.name);
+    ensure!(
+        group.is_unchanged_in(&list(client).await?),
+        "the volumes of {} were replaced during the backup",
+        group.name
+    );
     Ok(size_bytes)
 }
 
-async fn forget_expired(group: &BackupGroup, args: &Backup) -> anyhow::Result<()> {
+async fn forget_expired(group: &BackupGroup, args: &BackupArgs) -> anyhow::Result<()> {
     let snapshots = list_snapshots(&args.repo).await?;
     let expired =
-        group.expired(&snapshots, Retention { last: args.keep, within: args.keep_within }, unix_ms());
+        group.expired(&snapshots, RetentionPolicy { last: args.keep, within: args.keep_within }, unix_ms());
     if expired.is_empty() {
         return Ok(());
     }
     let ids = expired.iter().map(|snapshot| &snapshot.id);
-    ended_well(&mut start(restic(&args.repo).args(["forget", "--quiet", "--prune"]).args(ids))?).await
+    wait_for_success(&mut start(restic(&args.repo).args(["forget", "--quiet", "--prune"]).args(ids))?).await
 }
 
 /// Runs `clusterctl volume restore`.
-pub(super) async fn restore(args: &Restore, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    if let Some(why) = why_closed(&args.repo).await? {
+pub(super) async fn restore(args: &RestoreArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    if let Some(why) = repository_error(&args.repo).await? {
         bail!("failed to open repository {}: {why}", without_password(&args.repo));
     }
     let snapshots = list_snapshots(&args.repo).await?;
-    let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())?;
+    let snapshot = select_backup(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())?;
     out.line(format_args!("restoring backup {}", snapshot.describe()))?;
     let file = snapshot.paths.first().context("the backup contains no file")?;
     let mut child =
         start(restic(&args.repo).args(["dump", "--quiet", &snapshot.id, file]).stdout(Stdio::piped()))?;
     let stdout = child.stdout.take().context("failed to open restic's stdout")?;
     let task = args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
-    let name = args.name_there.as_deref().or(task).unwrap_or(&args.name);
+    let name = args.restore_as.as_deref().or(task).unwrap_or(&args.name);
     let sent = send(client, name, stdout).await;
     let status = child.wait().await.context("failed to wait for restic")?;
     // If restic failed, it has printed the reason, and the node received a truncated stream.
-    let volumes =
-        sent.with_context(|| format!("failed to restore {name} from backup {} (restic {status})", snapshot.short_id))?;
-    say_imported(name, &volumes, out)
+    let volumes = sent.with_context(|| {
+        format!("failed to restore {name} from backup {} (restic {status})", snapshot.short_id)
+    })?;
+    print_imported(name, &volumes, out)
 }
 
 /// Lists all of Dray's volume backups in a repository.
-async fn list_snapshots(repo: &str) -> anyhow::Result<Vec<Snapshot>> {
-    let child = start(restic(repo).args(["snapshots", "--json", "--host", HOST]).stdout(Stdio::piped()))?;
+async fn list_snapshots(repo: &str) -> anyhow::Result<Vec<ResticSnapshot>> {
+    let child =
+        start(restic(repo).args(["snapshots", "--json", "--host", RESTIC_HOST]).stdout(Stdio::piped()))?;
     let listed = child.wait_with_output().await.context("failed to wait for restic")?;
     ensure!(listed.status.success(), "failed to list backups: restic failed: {}", listed.status);
-    let snapshots: Option<Vec<Snapshot>> =
+    let snapshots: Option<Vec<ResticSnapshot>> =
         serde_json::from_slice(&listed.stdout).context("failed to parse the output of `restic snapshots`")?;
     Ok(snapshots.unwrap_or_default())
 }
 
 /// Opens the repository and removes stale locks. Creates a missing repository only with `--init`, because an
 /// empty directory may be an unmounted disk.
-async fn ensure_repository(args: &Backup, out: &mut Out) -> anyhow::Result<()> {
+async fn ensure_repository(args: &BackupArgs, out: &mut Printer) -> anyhow::Result<()> {
     let (repo, shown) = (&args.repo, without_password(&args.repo));
-    let Some(why) = why_closed(repo).await? else {
-        return ended_well(&mut start(restic(repo).args(["unlock", "--quiet"]).stdout(Stdio::null()))?).await;
+    let Some(why) = repository_error(repo).await? else {
+        return wait_for_success(&mut start(restic(repo).args(["unlock", "--quiet"]).stdout(Stdio::null()))?)
+            .await;
     };
-    ensure!(why.contains(MISSING), "failed to open repository {shown}: {why}");
+    ensure!(why.contains(RESTIC_NO_REPOSITORY), "failed to open repository {shown}: {why}");
     if !args.init {
         let problem =
             format!("repository {shown} not found; if the location is correct, use --init to create it");
-        return Err(Usage(problem).into());
+        return Err(UsageError(problem).into());
     }
-    ended_well(&mut start(restic(repo).args(["init", "--quiet"]))?).await.context("failed to create the repository")?;
+    wait_for_success(&mut start(restic(repo).args(["init", "--quiet"]))?)
+        .await
+        .context("failed to create the repository")?;
     out.note(format_args!("created repository {shown}"));
     Ok(())
 }
 
 /// Tries to open a repository. Returns restic's error output on failure, and `None` on success.
-async fn why_closed(repo: &str) -> anyhow::Result<Option<String>> {
-    let mut look = restic(repo);
-    let look = look.args(["cat", "config"]).stdout(Stdio::null()).stderr(Stdio::piped());
-    let looked = start(look)?.wait_with_output().await.context("failed to wait for restic")?;
-    let said = String::from_utf8_lossy(&looked.stderr).trim().to_owned();
-    Ok((!looked.status.success()).then_some(said))
+async fn repository_error(repo: &str) -> anyhow::Result<Option<String>> {
+    let mut probe = restic(repo);
+    let probe = probe.args(["cat", "config"]).stdout(Stdio::null()).stderr(Stdio::piped());
+    let output = start(probe)?.wait_with_output().await.context("failed to wait for restic")?;
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Ok((!output.status.success()).then_some(stderr))
 }
 
 /// Strips the credentials from a repository URL such as `rest:https://user:password@host/`, for display.
@@ -282,16 +301,17 @@ fn restic(repo: &str) -> Command {
 
 fn start(command: &mut Command) -> anyhow::Result<Child> {
     match command.spawn() {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(Usage("restic or setpriv not found; run `apt install restic util-linux`, or see https://restic.net".into())
-                .into())
-        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(UsageError(
+            "restic or setpriv not found; run `apt install restic util-linux`, or see https://restic.net"
+                .into(),
+        )
+        .into()),
         started => started.context("failed to start restic"),
     }
 }
 
 /// Waits for restic and fails on a non-zero exit status. restic prints its own error details.
-async fn ended_well(child: &mut Child) -> anyhow::Result<()> {
+async fn wait_for_success(child: &mut Child) -> anyhow::Result<()> {
     let status = child.wait().await.context("failed to wait for restic")?;
     ensure!(status.success(), "restic failed: {status}");
     Ok(())
@@ -302,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_not_shown() {
+    fn strips_credentials_from_repository_url() {
         for (repo, shown) in [
             ("rest:https://user:secret@host:8000/a@b/", "rest:https://host:8000/a@b/"),
             ("rest:https://user:secret@host", "rest:https://host"),

@@ -1,9 +1,9 @@
 //! `volume export` and `volume import`: stream volumes to and from files, stdout or stdin.
 
-use crate::client::{Client, Patience};
+use crate::client::{Client, RetryPolicy};
 use crate::error::CallError;
-use crate::output::Out;
-use crate::output::progress::Receiving;
+use crate::output::Printer;
+use crate::output::progress::DownloadProgress;
 use crate::output::text::bytes;
 use crate::wait::unless_interrupted;
 use anyhow::{Context, bail, ensure};
@@ -19,21 +19,21 @@ use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Maximum number of volume bytes per gRPC message.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Exports a volume to `file`, or to stdout if there is none.
 pub(super) async fn export(
     client: &Client,
     name: &str,
     file: Option<&Path>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(path) = file else {
         ensure!(
             !std::io::stdout().is_terminal(),
             "refusing to write a volume to a terminal; use -o FILE or redirect the output"
         );
-        receive(client, name, &mut opened(&std::io::stdout())?, out).await?;
+        receive(client, name, &mut dup_as_file(&std::io::stdout())?, out).await?;
         return Ok(());
     };
     let part = PathBuf::from(format!("{}.part-{}", path.display(), std::process::id()));
@@ -53,7 +53,7 @@ pub(super) async fn export(
 }
 
 /// Duplicates stdin or stdout as an async file.
-fn opened(stream: &impl AsFd) -> anyhow::Result<File> {
+fn dup_as_file(stream: &impl AsFd) -> anyhow::Result<File> {
     Ok(File::from_std(std::fs::File::from(stream.as_fd().try_clone_to_owned()?)))
 }
 
@@ -62,24 +62,25 @@ pub(super) async fn import(
     client: &Client,
     name: &str,
     file: Option<&Path>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let volumes = match file {
         Some(path) => {
-            let file = File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?;
+            let file =
+                File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?;
             send(client, name, file).await?
         }
-        None => send(client, name, opened(&std::io::stdin())?).await?,
+        None => send(client, name, dup_as_file(&std::io::stdin())?).await?,
     };
-    say_imported(name, &volumes, out)
+    print_imported(name, &volumes, out)
 }
 
 /// Prints the names of the imported volumes, and how to attach them if the requested name was unavailable.
-pub(super) fn say_imported(asked: &str, volumes: &[Volume], out: &mut Out) -> anyhow::Result<()> {
+pub(super) fn print_imported(requested: &str, volumes: &[Volume], out: &mut Printer) -> anyhow::Result<()> {
     for volume in volumes {
         out.line(format_args!("volume/{} created on {}", volume.name, volume.node))?;
     }
-    let renamed = volumes.first().map(|volume| volume.name.as_str()).filter(|name| *name != asked);
+    let renamed = volumes.first().map(|volume| volume.name.as_str()).filter(|name| *name != requested);
     if let Some((name, (wanted, _))) = renamed.and_then(|name| Some((name, name.split_once('.')?))) {
         let others = if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
@@ -94,18 +95,18 @@ pub(super) async fn receive(
     client: &Client,
     name: &str,
     to: &mut (impl AsyncWrite + Unpin),
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<u64> {
     let open = async |channel| VolumesClient::new(channel).export(GetRequest { name: name.to_owned() }).await;
-    let mut chunks = client.call_with(Patience::Short, None, open).await?;
-    let (receiving, mut size) = (Receiving::new(out), 0);
+    let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
+    let (receiving, mut size) = (DownloadProgress::new(out), 0);
     let broken = |status: tonic::Status| CallError::Refused(status.into());
     while let Some(chunk) =
         chunks.message().await.map_err(broken).with_context(|| format!("failed to export {name}"))?
     {
         to.write_all(&chunk.data).await.context("failed to write the volume data")?;
         size += chunk.data.len() as u64;
-        receiving.say(size);
+        receiving.set_received(size);
     }
     to.flush().await.context("failed to write the volume data")?;
     if size == 0 {
@@ -115,24 +116,24 @@ pub(super) async fn receive(
 }
 
 /// A reader shared between retries. Only one attempt can take it, because the input can't be rewound.
-type Once<R> = Arc<Mutex<Option<R>>>;
+type TakeOnce<R> = Arc<Mutex<Option<R>>>;
 
 /// Uploads the export read from `from`, and returns the created volumes.
 pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
-    let from: Once<R> = Arc::new(Mutex::new(Some(from)));
+    let from: TakeOnce<R> = Arc::new(Mutex::new(Some(from)));
     let send = async |channel| {
         VolumesClient::new(channel).import(messages(name.to_owned(), Arc::clone(&from))).await
     };
-    let sent = client.call_with(Patience::Short, None, send).await;
+    let sent = client.call_with(RetryPolicy::FailFast, None, send).await;
     Ok(sent.with_context(|| format!("failed to import {name}"))?.volumes)
 }
 
 /// Builds the import request stream: the name, followed by the data. A read error truncates the stream, which
 /// the node detects.
-fn messages<R>(name: String, from: Once<R>) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
+fn messages<R>(name: String, from: TakeOnce<R>) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
@@ -141,7 +142,7 @@ where
         let taken = reader.or_else(|| from.lock().unwrap_or_else(PoisonError::into_inner).take());
         async move {
             let mut reader = taken?;
-            let mut piece = vec![0; PIECE];
+            let mut piece = vec![0; CHUNK_BYTES];
             let count = reader.read(&mut piece).await.ok().filter(|count| *count > 0)?;
             piece.truncate(count);
             Some((request(Message::Chunk(piece.into())), Some(reader)))

@@ -2,7 +2,7 @@
 //! expired, and which one to restore. Everything is derived from the repository's snapshot list, so the
 //! command needs no state across restarts.
 
-use crate::error::Usage;
+use crate::error::UsageError;
 use crate::output::text::rfc3339;
 use dray_proto::v1::Volume;
 use serde::{Deserialize, Deserializer};
@@ -26,7 +26,7 @@ pub(super) struct BackupGroup {
 
 /// A backup, as listed by `restic snapshots --json`.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct ResticSnapshot {
     pub(super) id: String,
     pub(super) short_id: String,
     #[serde(rename = "time", deserialize_with = "unix_ms")]
@@ -38,7 +38,7 @@ pub(super) struct Snapshot {
 
 /// Retention rules for a group's backups. A backup is kept if either rule matches, or if no rule is set.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Retention {
+pub(super) struct RetentionPolicy {
     pub(super) last: Option<u32>,
     pub(super) within: Option<Duration>,
 }
@@ -46,7 +46,7 @@ pub(super) struct Retention {
 impl BackupGroup {
     /// Returns the groups matching the named volumes or tasks, and an error for each unknown name. With no
     /// names, selects the groups of all tasks.
-    pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<Usage>) {
+    pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<UsageError>) {
         let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
         for volume in all {
             let task =
@@ -61,13 +61,15 @@ impl BackupGroup {
         let groups: Vec<_> = groups.filter(is_wanted).collect();
         let unknown = names.iter().filter(|name| !groups.iter().any(|group| group.has(name)));
         let unknown = unknown
-            .map(|name| Usage(format!("volume {name} not found; run `clusterctl get volumes` to list volumes")))
+            .map(|name| {
+                UsageError(format!("volume {name} not found; run `clusterctl get volumes` to list volumes"))
+            })
             .collect();
         (groups, unknown)
     }
 
     /// Whether the group's name still refers to the same volumes in `all`.
-    pub(super) fn is_among(&self, all: &[Volume]) -> bool {
+    pub(super) fn is_unchanged_in(&self, all: &[Volume]) -> bool {
         let (groups, _) = BackupGroup::select(all, std::slice::from_ref(&self.name));
         groups.iter().any(|group| group.tags() == self.tags())
     }
@@ -85,7 +87,7 @@ impl BackupGroup {
     }
 
     /// Returns this group's backups, newest first, excluding those of earlier volumes with the same names.
-    fn history<'a>(&self, snapshots: &'a [Snapshot]) -> Vec<&'a Snapshot> {
+    fn history<'a>(&self, snapshots: &'a [ResticSnapshot]) -> Vec<&'a ResticSnapshot> {
         let tags = self.tags();
         let mut own: Vec<_> =
             snapshots.iter().filter(|one| tags.iter().all(|tag| one.tags.contains(tag))).collect();
@@ -95,7 +97,7 @@ impl BackupGroup {
 
     /// Returns the time until the next backup, or zero if one is due. Ignores backups dated in the future by
     /// clock skew.
-    pub(super) fn due_in(&self, snapshots: &[Snapshot], every: Duration, now_ms: u64) -> Duration {
+    pub(super) fn due_in(&self, snapshots: &[ResticSnapshot], every: Duration, now_ms: u64) -> Duration {
         let age_ms =
             self.history(snapshots).into_iter().find_map(|snapshot| now_ms.checked_sub(snapshot.time_ms));
         age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
@@ -105,14 +107,14 @@ impl BackupGroup {
     /// expires and doesn't count toward the limit.
     pub(super) fn expired<'a>(
         &self,
-        snapshots: &'a [Snapshot],
-        keep: Retention,
+        snapshots: &'a [ResticSnapshot],
+        keep: RetentionPolicy,
         now_ms: u64,
-    ) -> Vec<&'a Snapshot> {
+    ) -> Vec<&'a ResticSnapshot> {
         if keep.last.is_none() && keep.within.is_none() {
             return Vec::new();
         }
-        let is_old = |snapshot: &&Snapshot| {
+        let is_old = |snapshot: &&ResticSnapshot| {
             keep.within
                 .is_none_or(|within| Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within)
         };
@@ -122,7 +124,7 @@ impl BackupGroup {
     }
 }
 
-impl Snapshot {
+impl ResticSnapshot {
     /// Returns the names of the volumes in the snapshot.
     pub(super) fn volumes(&self) -> Vec<&str> {
         self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
@@ -144,25 +146,25 @@ impl Snapshot {
 ///
 /// Fails with a list of candidates if several volumes have had the name, because after a node loss the latest
 /// backup is of the new, empty volume. A future-dated backup also makes the choice ambiguous.
-pub(super) fn choose<'a>(
+pub(super) fn select_backup<'a>(
     name: &str,
     id: Option<&str>,
-    snapshots: &'a [Snapshot],
+    snapshots: &'a [ResticSnapshot],
     now_ms: u64,
-) -> Result<&'a Snapshot, Usage> {
+) -> Result<&'a ResticSnapshot, UsageError> {
     let tag = tag_for(name);
     let mut found: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
     found.sort_by_key(|snapshot| snapshot.time_ms);
-    let key = |snapshot: &'a Snapshot| {
+    let key = |snapshot: &'a ResticSnapshot| {
         if id.is_some() || snapshot.time_ms > now_ms { snapshot.id.as_str() } else { snapshot.lineage() }
     };
-    let latest: BTreeMap<&str, &Snapshot> =
+    let latest: BTreeMap<&str, &ResticSnapshot> =
         found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            Err(Usage(format!("no backup{id} of {name} found in this repository")))
+            Err(UsageError(format!("no backup{id} of {name} found in this repository")))
         }
         [only] => Ok(only),
         ref several => {
@@ -173,7 +175,7 @@ pub(super) fn choose<'a>(
             } else {
                 "volumes have had this name, or a backup is dated in the future"
             };
-            Err(Usage(format!(
+            Err(UsageError(format!(
                 "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose one of:\n{}",
                 list.join("\n")
             )))
@@ -208,8 +210,8 @@ mod tests {
         }
     }
 
-    fn snapshot(id: &str, created_ms: u64, hour: u64) -> Snapshot {
-        Snapshot {
+    fn snapshot(id: &str, created_ms: u64, hour: u64) -> ResticSnapshot {
+        ResticSnapshot {
             id: id.into(),
             short_id: id.into(),
             time_ms: hour * HOUR_MS,
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_saved_with_the_others_of_its_task() {
+    fn groups_volumes_by_task() {
         let all = ["db-0/data", "db-0/data.1", "db-0/wal", "web-0/files"].map(|name| volume(name, 1));
         let select = |names: &[&str]| {
             let (groups, unknown) =
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_makes_no_backup_before_it_is_due() {
+    fn due_time_follows_latest_past_backup() {
         let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
         let due_in = |created_ms, hour| group(created_ms).due_in(&snapshots, hours(6), hour * HOUR_MS);
         assert_eq!(
@@ -248,12 +250,15 @@ mod tests {
     }
 
     #[test]
-    fn backups_expire_by_age_and_count_within_their_own_lineage() {
+    fn expires_by_age_and_count_per_lineage() {
         let snapshots =
             [snapshot("lost", 0, 0), snapshot("a", 1, 1), snapshot("b", 1, 8), snapshot("c", 1, 9)];
         let expired = |last, within: Option<u64>, hour| {
-            let found =
-                group(1).expired(&snapshots, Retention { last, within: within.map(hours) }, hour * HOUR_MS);
+            let found = group(1).expired(
+                &snapshots,
+                RetentionPolicy { last, within: within.map(hours) },
+                hour * HOUR_MS,
+            );
             found.iter().map(|snapshot| snapshot.id.as_str()).collect::<String>()
         };
         assert_eq!(expired(None, None, 10), "");
@@ -265,24 +270,28 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_from_the_future_displaces_no_other() {
+    fn future_backup_displaces_no_other() {
         let snapshots = [snapshot("new", 1, 9), snapshot("future", 1, 900)];
         assert!(
-            group(1).expired(&snapshots, Retention { last: Some(1), within: None }, 10 * HOUR_MS).is_empty()
+            group(1)
+                .expired(&snapshots, RetentionPolicy { last: Some(1), within: None }, 10 * HOUR_MS)
+                .is_empty()
         );
-        assert!(choose("db-0", None, &snapshots, 10 * HOUR_MS).is_err());
+        assert!(select_backup("db-0", None, &snapshots, 10 * HOUR_MS).is_err());
     }
 
     #[test]
-    fn a_group_notices_that_its_task_has_new_volumes() {
-        assert!(group(1).is_among(&group(1).volumes) && !group(1).is_among(&group(2).volumes));
+    fn detects_replaced_volumes() {
+        assert!(group(1).is_unchanged_in(&group(1).volumes) && !group(1).is_unchanged_in(&group(2).volumes));
     }
 
     #[test]
-    fn a_restore_asks_when_several_volumes_had_the_name() {
+    fn restore_is_ambiguous_for_reused_name() {
         let snapshots = [snapshot("b1", 1, 2), snapshot("a1", 1, 1), snapshot("empty", 2, 3)];
         let chosen = |name, id, count: usize| {
-            choose(name, id, &snapshots[..count], 10 * HOUR_MS).map(|one| one.id.as_str()).map_err(|e| e.0)
+            select_backup(name, id, &snapshots[..count], 10 * HOUR_MS)
+                .map(|one| one.id.as_str())
+                .map_err(|e| e.0)
         };
         assert_eq!(
             [chosen("db-0/data", None, 2), chosen("db-0", None, 2), chosen("db-0", Some("a"), 3)],

@@ -1,7 +1,7 @@
 //! The JSON and YAML output of a migration dry run.
 
-use crate::object::{TermsView, positive};
-use crate::output::word;
+use crate::object::{MigrationParamsView, positive};
+use crate::output::enum_name;
 use dray_proto::v1 as wire;
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ pub(crate) struct PreflightView<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     target: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    terms: Option<TermsView>,
+    params: Option<MigrationParamsView>,
     findings: Vec<FindingView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     estimate: Option<EstimateView>,
@@ -46,13 +46,13 @@ struct EstimateView {
 
 impl<'a> PreflightView<'a> {
     /// Builds the view from the scheduler's preflight response for a task.
-    pub(crate) fn of(task: &'a str, answer: &'a wire::PreflightMigrationResponse) -> PreflightView<'a> {
-        let findings = answer.findings.iter().map(|finding| FindingView {
-            severity: word::severity(finding.severity()),
+    pub(crate) fn of(task: &'a str, response: &'a wire::PreflightMigrationResponse) -> PreflightView<'a> {
+        let findings = response.findings.iter().map(|finding| FindingView {
+            severity: enum_name::severity(finding.severity()),
             check: &finding.check,
             message: &finding.message,
         });
-        let estimate = answer.estimate.map(|estimate| EstimateView {
+        let estimate = response.estimate.map(|estimate| EstimateView {
             processes: estimate.processes,
             memory_bytes: estimate.memory_bytes,
             files_bytes: estimate.files_bytes,
@@ -63,9 +63,9 @@ impl<'a> PreflightView<'a> {
         });
         PreflightView {
             task,
-            source: &answer.source,
-            target: &answer.target,
-            terms: answer.terms.map(Into::into),
+            source: &response.source,
+            target: &response.target,
+            params: response.params.map(Into::into),
             findings: findings.collect(),
             estimate,
         }

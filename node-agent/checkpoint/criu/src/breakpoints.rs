@@ -11,14 +11,14 @@ use dray_linux::perf;
 /// RAII guard that makes setting hardware breakpoints fast. It slightly slows every context switch on the
 /// machine, so hold it only briefly.
 #[derive(Debug)]
-pub struct QuickBreakpoints {
+pub struct FastBreakpoints {
     _event: Option<OwnedFd>,
 }
 
-impl QuickBreakpoints {
+impl FastBreakpoints {
     /// Sets a hardware breakpoint and waits out the RCU grace period. Failure only makes CRIU's breakpoints
     /// slower.
-    pub fn begin() -> Self {
-        Self { _event: perf::open_nothing().ok() }
+    pub fn enable() -> Self {
+        Self { _event: perf::open_dummy_event().ok() }
     }
 }

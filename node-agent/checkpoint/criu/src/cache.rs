@@ -15,39 +15,39 @@ use std::path::{Path, PathBuf};
 use rustix::fs::statfs;
 use thiserror::Error;
 
-use crate::jail::{Jail, Shown};
+use crate::jail::{BindMode, Jail};
 use crate::rpc::feature_check;
-use crate::session::{Place, Session, SessionError};
+use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
 use crate::sys::ChildMount;
 
 /// The fixed path from which CRIU reads its kernel feature cache.
-const LOOKED_FOR: &str = "/run/criu.kdat";
+const KDAT_PATH: &str = "/run/criu.kdat";
 
 /// Temporary file that CRIU leaves behind after a failed cache write. While it exists, CRIU never writes the
 /// cache again.
-const LEFT_BEHIND: &str = "/run/criu.kdat.tmp";
+const KDAT_TMP_PATH: &str = "/run/criu.kdat.tmp";
 
 /// Directory that holds the kernel feature cache when `/run` is not a tmpfs.
-const KEPT_BELOW: &str = "/dev/shm";
+const FALLBACK_DIR: &str = "/dev/shm";
 
 /// How a CRIU process accesses its kernel feature cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum KernelCache {
     /// CRIU manages the cache itself, or runs without one.
     #[default]
-    Own,
+    Native,
     /// The cache is this file, bind-mounted over `/run/criu.kdat`.
-    Bound(PathBuf),
+    BindMounted(PathBuf),
 }
 
 /// An error creating CRIU's kernel feature cache.
 #[derive(Debug, Error)]
-pub enum CacheError {
+pub enum KernelCacheError {
     #[error("failed to probe kernel features with CRIU")]
-    Probe(#[from] SessionError),
+    Probe(#[from] CriuSessionError),
     /// The cache file is inaccessible, or an untrusted file occupies its path.
     #[error("failed to store CRIU's kernel feature cache at {path}")]
-    Keep {
+    Store {
         path: PathBuf,
         #[source]
         cause: io::Error,
@@ -56,47 +56,47 @@ pub enum CacheError {
 
 impl KernelCache {
     /// Creates the kernel feature cache if it does not exist.
-    pub(super) fn warm(program: &Path) -> Result<Self, CacheError> {
+    pub(super) fn warm(program: &Path) -> Result<Self, KernelCacheError> {
         if is_tmpfs(Path::new("/run")) {
-            if !Path::new(LOOKED_FOR).exists() {
+            if !Path::new(KDAT_PATH).exists() {
                 // Usually fails, because the file does not exist.
-                let _absent = fs::remove_file(LEFT_BEHIND);
+                let _absent = fs::remove_file(KDAT_TMP_PATH);
                 probe(program, None)?;
             }
-            return Ok(Self::Own);
+            return Ok(Self::Native);
         }
-        if !is_tmpfs(Path::new(KEPT_BELOW)) {
-            return Ok(Self::Own);
+        if !is_tmpfs(Path::new(FALLBACK_DIR)) {
+            return Ok(Self::Native);
         }
-        let kept = kept_at(program);
-        let failed = |cause: io::Error| CacheError::Keep { path: kept.clone(), cause };
-        if !is_ours(&kept).map_err(failed)? {
+        let kept = fallback_path(program);
+        let failed = |cause: io::Error| KernelCacheError::Store { path: kept.clone(), cause };
+        if !trusted_cache_exists(&kept).map_err(failed)? {
             let found = probe(program, Some(private_run()))?;
-            keep(&kept, &found).map_err(failed)?;
+            write_atomically(&kept, &found).map_err(failed)?;
         }
         // The bind mount needs an existing target. The file stays empty: any other CRIU treats it as an
         // outdated cache and removes it.
-        let covered = OpenOptions::new().append(true).create(true).mode(0o600).open(LOOKED_FOR);
-        covered.map_err(|cause| CacheError::Keep { path: PathBuf::from(LOOKED_FOR), cause })?;
-        Ok(Self::Bound(kept))
+        let covered = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
+        covered.map_err(|cause| KernelCacheError::Store { path: PathBuf::from(KDAT_PATH), cause })?;
+        Ok(Self::BindMounted(kept))
     }
 
     /// Exposes the cache file, if it exists, read-only inside a CRIU jail.
-    pub(super) fn show_in(&self, jail: &mut Jail) -> io::Result<()> {
+    pub(super) fn bind_into(&self, jail: &mut Jail) -> io::Result<()> {
         let file = match self {
-            Self::Own => Path::new(LOOKED_FOR),
-            Self::Bound(kept) => kept,
+            Self::Native => Path::new(KDAT_PATH),
+            Self::BindMounted(kept) => kept,
         };
-        if file.exists() { jail.show(file, Path::new(LOOKED_FOR), Shown::ReadOnly) } else { Ok(()) }
+        if file.exists() { jail.bind(file, Path::new(KDAT_PATH), BindMode::ReadOnly) } else { Ok(()) }
     }
 
     /// Returns the bind mount, if any, that a new CRIU process needs to find the cache.
     pub(super) fn mount(&self) -> Option<ChildMount> {
         match self {
-            Self::Own => None,
-            Self::Bound(kept) => {
+            Self::Native => None,
+            Self::BindMounted(kept) => {
                 let source = CString::new(kept.as_os_str().as_encoded_bytes()).ok()?;
-                Some(ChildMount { source, target: CString::new(LOOKED_FOR).ok()?, kind: None })
+                Some(ChildMount { source, target: CString::new(KDAT_PATH).ok()?, kind: None })
             }
         }
     }
@@ -108,36 +108,38 @@ fn private_run() -> ChildMount {
 }
 
 /// Makes CRIU probe the kernel and returns the contents of the cache file it wrote.
-fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, CacheError> {
-    let mut setup = Place::default().setup()?;
+fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, KernelCacheError> {
+    let mut setup = CriuEnvironment::default().setup()?;
     setup.mounts.extend(mount);
-    let mut session = Session::start(program, setup)?;
+    let mut session = CriuSession::start(program, setup)?;
     session.call(&feature_check())?;
     // Read through the root of the still-running CRIU process, because it may have a private `/run`.
-    let path = PathBuf::from(format!("/proc/{}/root{LOOKED_FOR}", session.pid()));
-    fs::read(&path).map_err(|cause| CacheError::Keep { path, cause })
+    let path = PathBuf::from(format!("/proc/{}/root{KDAT_PATH}", session.pid()));
+    fs::read(&path).map_err(|cause| KernelCacheError::Store { path, cause })
 }
 
 /// Returns the fallback cache path. Each CRIU binary has its own, because a cache is valid only for the build
 /// that wrote it.
-fn kept_at(program: &Path) -> PathBuf {
+fn fallback_path(program: &Path) -> PathBuf {
     let installed = fs::metadata(program).map(|meta| (meta.ino(), meta.mtime())).unwrap_or_default();
-    Path::new(KEPT_BELOW).join(format!("dray-criu-{}-{}.kdat", installed.0, installed.1))
+    Path::new(FALLBACK_DIR).join(format!("dray-criu-{}-{}.kdat", installed.0, installed.1))
 }
 
 /// Returns whether the cache file exists. `/dev/shm` is world-writable, so a file that another user owns or
 /// can write is an error.
-fn is_ours(path: &Path) -> io::Result<bool> {
+fn trusted_cache_exists(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_file() && meta.uid() == 0 && meta.mode() & 0o022 == 0 => Ok(true),
-        Ok(_) => Err(io::Error::other("path exists but is not a regular file owned and writable only by root")),
+        Ok(_) => {
+            Err(io::Error::other("path exists but is not a regular file owned and writable only by root"))
+        }
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(cause),
     }
 }
 
 /// Writes a temporary file and renames it to `path`, so readers never see partial contents.
-fn keep(path: &Path, content: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let beside = path.with_extension(format!("{}.new", std::process::id()));
     let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(content)?;

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_way_back_in_every_hierarchy() {
+    fn finds_own_cgroup_in_every_hierarchy() {
         check("/sys/fs/cgroup/memory/agent/c1", Some("/sys/fs/cgroup/memory/agent"));
         check("/sys/fs/cgroup/cpu,cpuacct/c1", Some("/sys/fs/cgroup/cpu,cpuacct/a"));
         check("/sys/fs/cgroup/systemd/c1", Some("/sys/fs/cgroup/systemd/init.scope"));

@@ -8,12 +8,12 @@
 //! mappings that differ only in offset different upper 32 bits. Post-restore verification compares the
 //! offsets, in case a later CRIU behaves differently.
 
-use crate::wire::{self, IMAGE_BYTES_MAX, Malformed, Message};
+use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::image::{ImageError, MAGIC_BYTES};
+use crate::image::{ImagePatchError, MAGIC_BYTES};
 
 // Field numbers and flags from CRIU's `mm.proto` and `vma.proto`.
 const MAPPINGS: u32 = 14;
@@ -25,24 +25,25 @@ const STATUS: u32 = 7;
 const IS_PRIVATE_FILE: u64 = 1 << 6;
 
 /// Start address, end address and file ID of a mapping.
-type Place = [u64; 3];
+type MappingKey = [u64; 3];
 
 /// The file offsets that the dumped processes map for each address range and file.
-type Offsets = BTreeMap<Place, BTreeSet<u64>>;
+type Offsets = BTreeMap<MappingKey, BTreeSet<u64>>;
 
 /// The index of each offset, for address ranges that map the same file at several offsets.
-type Ranks = BTreeMap<(Place, u64), u64>;
+type Ranks = BTreeMap<(MappingKey, u64), u64>;
 
 /// Patches the images so that CRIU never shares a mapping between processes that map different file offsets.
 /// Idempotent.
-pub fn separate_offsets(images: &Path) -> Result<(), ImageError> {
-    let paths = memory_images(images).map_err(|cause| ImageError::Io { path: images.to_owned(), cause })?;
+pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
+    let paths =
+        memory_images(images).map_err(|cause| ImagePatchError::Io { path: images.to_owned(), cause })?;
     if paths.len() < 2 {
         return Ok(());
     }
-    let io = |path: &Path, cause| ImageError::Io { path: path.to_owned(), cause };
+    let io = |path: &Path, cause| ImagePatchError::Io { path: path.to_owned(), cause };
     let strange =
-        |path: &Path| ImageError::Strange { path: path.to_owned(), reason: "malformed mapping" };
+        |path: &Path| ImagePatchError::Malformed { path: path.to_owned(), reason: "malformed mapping" };
     let read = |path: &Path| read_bounded(path).map_err(|cause| io(path, cause));
     let mut offsets = Offsets::new();
     for path in &paths {
@@ -53,7 +54,7 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImageError> {
         .flat_map(|(place, all)| all.into_iter().map(move |offset| (place, offset)).zip(0..))
         .collect();
     for path in paths.iter().filter(|_| !ranks.is_empty()) {
-        let image = separated(&read(path)?, &ranks).map_err(|_| strange(path))?;
+        let image = with_distinct_file_ids(&read(path)?, &ranks).map_err(|_| strange(path))?;
         fs::write(path, image).map_err(|cause| io(path, cause))?;
     }
     Ok(())
@@ -74,20 +75,20 @@ fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     fs::read(path)
 }
 
-fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), Malformed> {
+fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), MalformedMessage> {
     for mapping in entry(image)?.messages(MAPPINGS) {
-        if let Some((place, offset)) = of_private_file(&mapping?)? {
+        if let Some((place, offset)) = private_file_mapping(&mapping?)? {
             offsets.entry(place).or_default().insert(offset);
         }
     }
     Ok(())
 }
 
-fn separated(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malformed> {
+fn with_distinct_file_ids(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, MalformedMessage> {
     let (mut memory, mut mappings) = (entry(image)?, Vec::new());
     for mapping in memory.messages(MAPPINGS) {
         let mut mapping = mapping?;
-        if let Some((place @ [_, _, file], offset)) = of_private_file(&mapping)?
+        if let Some((place @ [_, _, file], offset)) = private_file_mapping(&mapping)?
             && let Some(rank) = ranks.get(&(place, offset))
         {
             mapping.set_long(FILE_ID, rank << 32 | file);
@@ -95,14 +96,14 @@ fn separated(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malformed> {
         mappings.push(mapping.encode());
     }
     memory.set_bytes(MAPPINGS, mappings);
-    Ok([&image[..MAGIC_BYTES], &wire::body(&[memory])].concat())
+    Ok([&image[..MAGIC_BYTES], &wire::encode_body(&[memory])].concat())
 }
 
-fn entry(image: &[u8]) -> Result<Message<'_>, Malformed> {
-    wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default()).next().ok_or(Malformed::Damaged)?
+fn entry(image: &[u8]) -> Result<RawMessage<'_>, MalformedMessage> {
+    wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default()).next().ok_or(MalformedMessage::Corrupt)?
 }
 
-fn of_private_file(mapping: &Message<'_>) -> Result<Option<(Place, u64)>, Malformed> {
+fn private_file_mapping(mapping: &RawMessage<'_>) -> Result<Option<(MappingKey, u64)>, MalformedMessage> {
     if mapping.long(STATUS)? & IS_PRIVATE_FILE == 0 {
         return Ok(None);
     }

@@ -48,14 +48,14 @@ const NETWORK: u32 = 6;
 
 /// Bit flipped in the network namespace ID to change it without changing its varint length. IDs count from 1
 /// in each dump and are compared only with those of other network namespaces, of which there is one.
-const ANOTHER: u8 = 0x40;
+const NET_NS_ID_FLIP_BIT: u8 = 0x40;
 
 /// Number of host UIDs (and GIDs) allocated to each container.
 const CONTAINER_IDS: u32 = 65_536;
 
 /// An error patching a CRIU image.
 #[derive(Debug, Error)]
-pub enum ImageError {
+pub enum ImagePatchError {
     /// The image file could not be read or written.
     #[error("failed to patch CRIU image {path}")]
     Io {
@@ -65,20 +65,17 @@ pub enum ImageError {
     },
     /// The image does not have the format that CRIU 4 writes.
     #[error("invalid CRIU 4 image {path}: {reason}")]
-    Strange {
-        path: PathBuf,
-        reason: &'static str,
-    },
+    Malformed { path: PathBuf, reason: &'static str },
 }
 
 /// Patches the inventory in `images` to record that the container's network namespace differed from CRIU's.
 ///
 /// # Errors
 /// Fails if the inventory is missing, is malformed or has no network namespace ID.
-pub fn give_own_network(images: &Path) -> Result<(), ImageError> {
-    change(&images.join("inventory.img"), |image| {
+pub fn mark_own_network_namespace(images: &Path) -> Result<(), ImagePatchError> {
+    patch(&images.join("inventory.img"), |image| {
         let at = network_id(image)?;
-        image[at] ^= ANOTHER;
+        image[at] ^= NET_NS_ID_FLIP_BIT;
         Ok(())
     })
 }
@@ -87,12 +84,13 @@ pub fn give_own_network(images: &Path) -> Result<(), ImageError> {
 ///
 /// # Errors
 /// Fails if the `pstree` image or one of init's `core` images is missing or malformed.
-pub fn forget_parent_death(images: &Path) -> Result<(), ImageError> {
+pub fn clear_parent_death_signals(images: &Path) -> Result<(), ImagePatchError> {
     let tree = images.join("pstree.img");
-    let image = fs::read(&tree).map_err(|cause| ImageError::Io { path: tree.clone(), cause })?;
-    let threads = threads_of_root(&image).map_err(|reason| ImageError::Strange { path: tree, reason })?;
+    let image = fs::read(&tree).map_err(|cause| ImagePatchError::Io { path: tree.clone(), cause })?;
+    let threads =
+        threads_of_root(&image).map_err(|reason| ImagePatchError::Malformed { path: tree, reason })?;
     for thread in threads {
-        change(&images.join(format!("core-{thread}.img")), |image| {
+        patch(&images.join(format!("core-{thread}.img")), |image| {
             if let Some((at, length)) = parent_death_signal(image)? {
                 clear(&mut image[at..at + length]);
             }
@@ -123,7 +121,7 @@ struct Extent {
 
 /// An unlinked open file, from CRIU's `remap-file-path.proto`.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Nameless {
+struct RemapEntry {
     /// How CRIU preserved the unlinked file: as a ghost file in an image (1), or with a new hard link (0 or
     /// unset).
     #[prost(int32, optional, tag = "3")]
@@ -132,20 +130,22 @@ struct Nameless {
 
 /// Returns whether the dump created new hard links to unlinked open files (`--link-remap`), and so changed
 /// the container's filesystem.
-pub fn has_new_names(images: &Path) -> Result<bool, ImageError> {
+pub fn has_link_remaps(images: &Path) -> Result<bool, ImagePatchError> {
     let path = images.join("remap-fpath.img");
     match fs::read(&path) {
-        Ok(image) => new_names(&image).map_err(|reason| ImageError::Strange { path, reason }),
+        Ok(image) => {
+            contains_link_remap(&image).map_err(|reason| ImagePatchError::Malformed { path, reason })
+        }
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(cause) => Err(ImageError::Io { path, cause }),
+        Err(cause) => Err(ImagePatchError::Io { path, cause }),
     }
 }
 
-fn new_names(image: &[u8]) -> Result<bool, &'static str> {
+fn contains_link_remap(image: &[u8]) -> Result<bool, &'static str> {
     let mut at = MAGIC_BYTES;
     while at < image.len() {
         let (start, entry) = first_entry(image, at)?;
-        let file = Nameless::decode(entry).map_err(|_| "malformed entry")?;
+        let file = RemapEntry::decode(entry).map_err(|_| "malformed entry")?;
         if file.kind.unwrap_or_default() == 0 {
             return Ok(true);
         }
@@ -159,17 +159,18 @@ fn new_names(image: &[u8]) -> Result<bool, &'static str> {
 ///
 /// # Errors
 /// Fails if the images cannot be read or written, or if they map IDs outside a single container's range.
-pub fn use_ids(images: &Path, base: u32) -> Result<(), ImageError> {
-    let io = |cause| ImageError::Io { path: images.to_owned(), cause };
+pub fn remap_host_ids(images: &Path, base: u32) -> Result<(), ImagePatchError> {
+    let io = |cause| ImagePatchError::Io { path: images.to_owned(), cause };
     for entry in fs::read_dir(images).map_err(io)? {
         let path = entry.map_err(io)?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with("userns-") {
-            let image = fs::read(&path).map_err(|cause| ImageError::Io { path: path.clone(), cause })?;
+            let image = fs::read(&path).map_err(|cause| ImagePatchError::Io { path: path.clone(), cause })?;
             let changed = with_ids(&image, base);
-            let changed = changed.map_err(|reason| ImageError::Strange { path: path.clone(), reason })?;
+            let changed =
+                changed.map_err(|reason| ImagePatchError::Malformed { path: path.clone(), reason })?;
             if changed != image {
-                fs::write(&path, changed).map_err(|cause| ImageError::Io { path, cause })?;
+                fs::write(&path, changed).map_err(|cause| ImagePatchError::Io { path, cause })?;
             }
         }
     }
@@ -207,11 +208,14 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
 }
 
 /// Applies `edit` to an image file and writes it back if the contents changed.
-fn change(path: &Path, edit: impl FnOnce(&mut [u8]) -> Result<(), &'static str>) -> Result<(), ImageError> {
-    let io = |cause: io::Error| ImageError::Io { path: path.to_owned(), cause };
+fn patch(
+    path: &Path,
+    edit: impl FnOnce(&mut [u8]) -> Result<(), &'static str>,
+) -> Result<(), ImagePatchError> {
+    let io = |cause: io::Error| ImagePatchError::Io { path: path.to_owned(), cause };
     let before = fs::read(path).map_err(io)?;
     let mut image = before.clone();
-    edit(&mut image).map_err(|reason| ImageError::Strange { path: path.to_owned(), reason })?;
+    edit(&mut image).map_err(|reason| ImagePatchError::Malformed { path: path.to_owned(), reason })?;
     if image == before { Ok(()) } else { fs::write(path, image).map_err(io) }
 }
 
@@ -251,8 +255,7 @@ fn threads_of_root(image: &[u8]) -> Result<Vec<u64>, &'static str> {
 /// Returns the offset and length of the parent-death signal in a thread's `core` image.
 fn parent_death_signal(image: &[u8]) -> Result<Option<(usize, usize)>, &'static str> {
     let (start, entry) = first_entry(image, MAGIC_BYTES)?;
-    let (core, length) =
-        field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("missing thread_core")?;
+    let (core, length) = field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("missing thread_core")?;
     let signal = field(&entry[core..core + length], PARENT_DEATH_SIGNAL, WireType::Varint);
     Ok(signal.map(|(at, length)| (start + core + at, length)))
 }
@@ -302,16 +305,16 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_one_byte() {
+    fn finds_network_namespace_id() {
         let image = image(IDS);
         let at = network_id(&image).unwrap();
         assert_eq!((image[at - 1], image[at]), (b'0', 2));
     }
 
     #[test]
-    fn a_file_whose_content_is_in_an_image_has_no_new_name() {
+    fn ghost_files_are_not_link_remaps() {
         let entry = |kind| {
-            let entry = Nameless { kind }.encode_to_vec();
+            let entry = RemapEntry { kind }.encode_to_vec();
             [&u32::try_from(entry.len()).unwrap().to_le_bytes(), &entry[..]].concat()
         };
         let image = |kinds: &[Option<i32>]| {
@@ -324,13 +327,13 @@ mod tests {
             (vec![Some(1), Some(0)], true),
             (vec![None], true),
         ] {
-            assert_eq!(new_names(&image(&kinds)), Ok(expected), "{kinds:?}");
+            assert_eq!(contains_link_remap(&image(&kinds)), Ok(expected), "{kinds:?}");
         }
-        assert!(new_names(&image(&[Some(1)])[..13]).is_err());
+        assert!(contains_link_remap(&image(&[Some(1)])[..13]).is_err());
     }
 
     #[test]
-    fn a_user_namespace_gets_other_ids() {
+    fn remaps_user_namespace_ids() {
         let map = |lower_first| vec![Extent { first: 0, lower_first, count: 65536 }];
         let namespace = |base| UserNamespace { uid_map: map(base), gid_map: map(base) }.encode_to_vec();
         let image = |base| {
@@ -355,7 +358,7 @@ mod tests {
     const TREE: &[u8] = b"\x08\x01\x10\x00\x18\x01 \x01(\x01(\xac\x02";
 
     #[test]
-    fn lists_the_threads_of_the_root_alone() {
+    fn lists_only_root_process_threads() {
         let tree = [entry(TREE), b"\x0a\0\0\0\x08\x05\x10\x01\x18\x01 \x01(\x05".to_vec()].concat();
         assert_eq!(threads_of_root(&tree), Ok(vec![1, 300]));
         assert_eq!(threads_of_root(&entry(&TREE[..8])), Err("root process has no threads"));
@@ -363,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn clears_the_signal_and_nothing_else() {
+    fn clears_only_parent_death_signal() {
         let with = |signal: &[u8]| entry(&[b"\x08\x01*\x06\x08\x00\x10\x00".as_slice(), signal].concat());
         let image = with(b"@\x09");
         assert_eq!(parent_death_signal(&image), Ok(Some((image.len() - 1, 1))));
@@ -375,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_inventory() {
+    fn rejects_malformed_inventory() {
         let good = image(IDS);
         assert_eq!(network_id(&good[..5]), Err("truncated header"));
         assert_eq!(network_id(&good[..good.len() - 1]), Err("entry length mismatch"));

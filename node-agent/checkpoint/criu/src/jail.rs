@@ -22,71 +22,77 @@ use rustix::mount::{
 use rustix::process::{chdir, pivot_root, umask};
 
 /// Host paths needed to execute CRIU or its wrapper script.
-const PROGRAMS: [&str; 6] = ["/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache"];
+const EXECUTABLE_PATHS: [&str; 6] = ["/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache"];
 
 /// Kernel filesystems and devices that CRIU needs. Their submounts, such as the node's cgroups, are left out
 /// of the jail.
-const KERNEL: [&str; 5] = ["/proc", "/sys", "/dev/null", "/dev/zero", "/dev/urandom"];
+const KERNEL_PATHS: [&str; 5] = ["/proc", "/sys", "/dev/null", "/dev/zero", "/dev/urandom"];
 
 /// Temporary mount point of the node's root while the jail is populated.
 const OLD_ROOT: &CStr = c".node";
 
 /// How a host path is bind-mounted into the CRIU jail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown {
+pub enum BindMode {
     ReadOnly,
     /// Non-recursive bind mount that keeps the source's mount flags.
-    Alone,
+    NonRecursive,
     /// Recursive bind mount. If the source is a shared mount, later submounts propagate too.
-    WithMounts,
+    Recursive,
 }
 
 /// The layout of CRIU's root filesystem, computed before the fork.
 #[derive(Debug)]
 pub struct Jail {
     /// Mount points and their ancestors, each with an is-directory flag. Parents sort first.
-    places: BTreeSet<(CString, bool)>,
+    mount_points: BTreeSet<(CString, bool)>,
     /// Bind mount sources, keyed by target path in the jail. Parents sort first.
-    binds: BTreeMap<CString, (CString, Shown)>,
+    binds: BTreeMap<CString, (CString, BindMode)>,
 }
 
 /// Returns the bind mounts that give CRIU access to a container's mounts. The rootfs and its sibling mounts
 /// may be mounted after CRIU starts.
-pub fn of_container<'a>(root: &'a Path, mounts: impl Iterator<Item = &'a Path>) -> Vec<(&'a Path, Shown)> {
+pub fn container_binds<'a>(
+    root: &'a Path,
+    mounts: impl Iterator<Item = &'a Path>,
+) -> Vec<(&'a Path, BindMode)> {
     let above = root.parent().unwrap_or(root);
     let elsewhere = mounts.filter(|mount| !mount.starts_with(above));
-    elsewhere.chain([above]).map(|path| (path, Shown::WithMounts)).collect()
+    elsewhere.chain([above]).map(|path| (path, BindMode::Recursive)).collect()
 }
 
 /// Opens a directory for CRIU as a detached mount. With an ordinary descriptor, `..` would reach the node's
 /// whole filesystem.
-pub fn open_alone(dir: &Path) -> io::Result<OwnedFd> {
+pub fn open_detached(dir: &Path) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
 }
 
 impl Jail {
     /// Plans a jail in which `program` can run.
-    pub(crate) fn around(program: &Path) -> io::Result<Self> {
+    pub(crate) fn for_program(program: &Path) -> io::Result<Self> {
         // CRIU assembles the container's mount tree under `/tmp`.
-        let mut jail = Self { places: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
+        let mut jail = Self { mount_points: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
         let real = program.canonicalize()?;
         let homes = [program, &real].into_iter().filter_map(Path::parent);
-        for path in PROGRAMS.iter().map(Path::new).chain(homes).filter(|path| path.exists()) {
-            jail.show(path, path, Shown::ReadOnly)?;
+        for path in EXECUTABLE_PATHS.iter().map(Path::new).chain(homes).filter(|path| path.exists()) {
+            jail.bind(path, path, BindMode::ReadOnly)?;
         }
-        KERNEL.iter().map(Path::new).try_for_each(|path| jail.show(path, path, Shown::Alone))?;
+        KERNEL_PATHS
+            .iter()
+            .map(Path::new)
+            .try_for_each(|path| jail.bind(path, path, BindMode::NonRecursive))?;
         Ok(jail)
     }
 
     /// Adds a bind mount of the host path `source` at `at` in the jail.
-    pub(crate) fn show(&mut self, source: &Path, at: &Path, shown: Shown) -> io::Result<()> {
+    pub(crate) fn bind(&mut self, source: &Path, at: &Path, mode: BindMode) -> io::Result<()> {
         let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
         let at: PathBuf = Path::new("/").join(at).components().collect();
         for place in at.ancestors().filter(|place| place.parent().is_some()) {
-            self.places.insert((text(place)?, place != at || source.is_dir()));
+            self.mount_points.insert((text(place)?, place != at || source.is_dir()));
         }
         let source = [OLD_ROOT.to_bytes(), source.canonicalize()?.as_os_str().as_encoded_bytes()].concat();
-        self.binds.insert(text(&at)?, (CString::new(source)?, shown));
+        self.binds.insert(text(&at)?, (CString::new(source)?, mode));
         Ok(())
     }
 
@@ -100,16 +106,16 @@ impl Jail {
         chdir(c"/tmp")?;
         mkdir(OLD_ROOT, Mode::RWXU)?;
         pivot_root(c".", OLD_ROOT)?;
-        self.make_places()?;
+        self.create_mount_points()?;
         for (at, (source, shown)) in &self.binds {
             let (source, at) = (source.as_c_str(), at.as_c_str());
             match shown {
-                Shown::ReadOnly => {
+                BindMode::ReadOnly => {
                     mount_bind(source, at)?;
                     mount_remount(at, MountFlags::BIND | MountFlags::RDONLY | inert, c"")?;
                 }
-                Shown::Alone => mount_bind(source, at)?,
-                Shown::WithMounts => mount_bind_recursive(source, at)?,
+                BindMode::NonRecursive => mount_bind(source, at)?,
+                BindMode::Recursive => mount_bind_recursive(source, at)?,
             }
         }
         unmount(OLD_ROOT, UnmountFlags::DETACH)?;
@@ -117,9 +123,9 @@ impl Jail {
     }
 
     /// Creates the mount points. Must run before any bind mount, so that nothing is created on the host.
-    fn make_places(&self) -> io::Result<()> {
+    fn create_mount_points(&self) -> io::Result<()> {
         let before = umask(Mode::empty());
-        for (place, is_directory) in &self.places {
+        for (place, is_directory) in &self.mount_points {
             if *is_directory {
                 mkdir(place.as_c_str(), Mode::from_raw_mode(0o755))?;
             } else {

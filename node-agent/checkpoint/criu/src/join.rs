@@ -26,8 +26,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
-use crate::Shares;
-use checkpoint_process::sys::ptrace::{self, Registers, Resume, SignalMask, Stop};
+use crate::SharedNamespaces;
+use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
 
 /// Timeout for the tracer thread to report a step that should already be complete.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,20 +40,21 @@ const EXIT_SIGNAL_OFFSET: u64 = 32;
 
 /// Handle to the thread that ptraces CRIU to restore a container into another container's namespaces.
 #[derive(Debug)]
-pub struct Joining {
+pub struct NamespaceJoiner {
     steps: mpsc::Receiver<io::Result<()>>,
     thread: JoinHandle<()>,
 }
 
-impl Joining {
+impl NamespaceJoiner {
     /// Attaches to a CRIU process that is waiting in `pre-restore`. `main` is a process in the namespaces to
     /// join.
-    pub fn begin(criu: i32, main: i32, shares: Shares) -> io::Result<Self> {
-        let (tell, steps) = mpsc::channel();
+    pub fn start(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<Self> {
+        let (sender, steps) = mpsc::channel();
         let trace = move || {
             // If the receiver is gone, the restore has already failed for another reason.
-            let _unheard = tell.send(ptrace::seize_or_kill(criu).and_then(|()| ptrace::interrupt(criu)));
-            let _unheard = tell.send(steer(criu, main, shares));
+            let _sent =
+                sender.send(ptrace::seize_with_exit_kill(criu).and_then(|()| ptrace::interrupt(criu)));
+            let _sent = sender.send(redirect_clone(criu, main, shares));
         };
         let joining = Self { steps, thread: thread::Builder::new().name("join".to_owned()).spawn(trace)? };
         joining.await_step()?;
@@ -61,7 +62,7 @@ impl Joining {
     }
 
     /// Confirms that the restored init has joined the shared namespaces. Call this in `setup-namespaces`.
-    pub fn end(self) -> io::Result<()> {
+    pub fn finish(self) -> io::Result<()> {
         self.await_step()?;
         self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))
     }
@@ -72,49 +73,52 @@ impl Joining {
     }
 
     fn await_step(&self) -> io::Result<()> {
-        let unexpected = |_| io::Error::other("unsupported CRIU version: it does not create the init process like CRIU 4");
+        let unexpected =
+            |_| io::Error::other("unsupported CRIU version: it does not create the init process like CRIU 4");
         self.steps.recv_timeout(TRACER_TIMEOUT).map_err(unexpected)?
     }
 }
 
-fn steer(criu: i32, main: i32, shares: Shares) -> io::Result<()> {
+fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<()> {
     ptrace::await_stop(criu)?;
     let clone = await_clone(criu)?;
     // CRIU would treat the helper's exit as a failure, so block signals until the helper has been reaped.
     let mask = ptrace::signal_mask(criu)?;
     ptrace::set_signal_mask(criu, SignalMask::MAX)?;
     ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone })?;
-    next_call(criu)?;
+    next_syscall_stop(criu)?;
 
-    let criu = Stopped { pid: criu, clone };
-    let between = criu.fork(libc::SYS_clone, [word(libc::CLONE_PTRACE | libc::SIGCHLD), 0])?;
-    between.enter(main, shares)?;
-    let init = between.make_sibling()?;
-    criu.reap(&between)?;
+    let criu = CloneTracee { pid: criu, clone };
+    let helper = criu.fork(libc::SYS_clone, [word(libc::CLONE_PTRACE | libc::SIGCHLD), 0])?;
+    helper.enter(main, shares)?;
+    let init = helper.clone_sibling()?;
+    criu.reap(&helper)?;
 
-    init.returns(0, mask)?;
+    init.set_clone_result(0, mask)?;
     ptrace::detach(init.pid)?;
-    criu.returns(word(init.pid), mask)?;
-    accept_map(criu.pid)?;
-    accept_map(criu.pid)?;
+    criu.set_clone_result(word(init.pid), mask)?;
+    fake_id_map_write(criu.pid)?;
+    fake_id_map_write(criu.pid)?;
     ptrace::detach(criu.pid)
 }
 
 /// Runs CRIU until it enters the clone3 call that would create a user namespace.
 fn await_clone(criu: i32) -> io::Result<Registers> {
     loop {
-        let call = next_call(criu)?;
-        if is(&call, libc::SYS_clone3, libc::ENOSYS) && flags(criu, &call)? & word(libc::CLONE_NEWUSER) != 0 {
+        let call = next_syscall_stop(criu)?;
+        if is_syscall_with_errno(&call, libc::SYS_clone3, libc::ENOSYS)
+            && flags(criu, &call)? & word(libc::CLONE_NEWUSER) != 0
+        {
             return Ok(call);
         }
     }
 }
 
 /// Runs CRIU until a write (of an ID map) fails with `EPERM`, and makes that write appear to succeed.
-fn accept_map(criu: i32) -> io::Result<()> {
+fn fake_id_map_write(criu: i32) -> io::Result<()> {
     loop {
-        let call = next_call(criu)?;
-        if is(&call, libc::SYS_write, libc::EPERM) {
+        let call = next_syscall_stop(criu)?;
+        if is_syscall_with_errno(&call, libc::SYS_write, libc::EPERM) {
             return ptrace::set_registers(criu, &Registers { rax: call.rdx, ..call });
         }
     }
@@ -122,19 +126,19 @@ fn accept_map(criu: i32) -> io::Result<()> {
 
 /// Returns whether a tracee is stopped in syscall `number` with error `errno`. On syscall entry, the error is
 /// `ENOSYS`.
-fn is(call: &Registers, number: i64, errno: i32) -> bool {
+fn is_syscall_with_errno(call: &Registers, number: i64, errno: i32) -> bool {
     call.orig_rax.cast_signed() == number && call.rax.cast_signed() == -i64::from(errno)
 }
 
 /// Runs a tracee until its next syscall entry or exit.
-fn next_call(pid: i32) -> io::Result<Registers> {
+fn next_syscall_stop(pid: i32) -> io::Result<Registers> {
     let mut signal = 0;
     loop {
-        ptrace::resume(pid, Resume::ToCall, signal)?;
+        ptrace::resume(pid, ResumeMode::UntilSyscall, signal)?;
         signal = match ptrace::await_stop(pid)? {
-            Stop::Call => return ptrace::registers(pid),
-            Stop::Trap => 0,
-            Stop::Signal(signal) => signal,
+            StopReason::Syscall => return ptrace::registers(pid),
+            StopReason::Trap => 0,
+            StopReason::Signal(signal) => signal,
         };
     }
 }
@@ -155,14 +159,14 @@ fn word(value: i32) -> u64 {
 }
 
 /// CRIU or one of its forks, ptrace-stopped just after the `syscall` instruction of CRIU's clone3 call.
-struct Stopped {
+struct CloneTracee {
     pid: i32,
     /// CRIU's registers at its original clone3 call.
     clone: Registers,
 }
 
-impl Stopped {
-    fn enter(&self, main: i32, shares: Shares) -> io::Result<()> {
+impl CloneTracee {
+    fn enter(&self, main: i32, shares: SharedNamespaces) -> io::Result<()> {
         let process = word(self.call(libc::SYS_pidfd_open, [word(main), 0])?);
         self.call(libc::SYS_setns, [process, word(shares.namespaces())])?;
         self.call(libc::SYS_close, [process, 0]).map(drop)
@@ -170,7 +174,7 @@ impl Stopped {
 
     /// Repeats CRIU's clone3 call without `CLONE_NEWUSER`. The new process is a sibling of this tracee
     /// (`CLONE_PARENT`).
-    fn make_sibling(&self) -> io::Result<Self> {
+    fn clone_sibling(&self) -> io::Result<Self> {
         let kept = flags(self.pid, &self.clone)? & !word(libc::CLONE_NEWUSER);
         let flags = kept | word(libc::CLONE_PARENT | libc::CLONE_PTRACE);
         let memory = memory(self.pid)?;
@@ -198,14 +202,15 @@ impl Stopped {
         let (rip, rax) = (self.clone.rip - SYSCALL_BYTES, number.cast_unsigned());
         let call = Registers { rip, rax, orig_rax: u64::MAX, rdi, rsi, rdx: 0, r10: 0, r8: 0, ..self.clone };
         ptrace::set_registers(self.pid, &call)?;
-        next_call(self.pid)?;
-        let result = i32::try_from(next_call(self.pid)?.rax.cast_signed()).map_err(io::Error::other)?;
+        next_syscall_stop(self.pid)?;
+        let result =
+            i32::try_from(next_syscall_stop(self.pid)?.rax.cast_signed()).map_err(io::Error::other)?;
         if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result) }
     }
 
     /// Sets up the tracee as if CRIU's original clone3 call had returned `result`, and restores its signal
     /// mask.
-    fn returns(&self, result: u64, mask: SignalMask) -> io::Result<()> {
+    fn set_clone_result(&self, result: u64, mask: SignalMask) -> io::Result<()> {
         ptrace::set_registers(self.pid, &Registers { rax: result, orig_rax: u64::MAX, ..self.clone })?;
         ptrace::set_signal_mask(self.pid, mask)
     }

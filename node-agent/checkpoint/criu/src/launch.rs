@@ -1,23 +1,23 @@
 //! Locates and starts CRIU, and queries its version and features.
 
-use crate::rpc::{Kind, Request, feature_check};
+use crate::rpc::{CriuRequest, Kind, feature_check};
 use std::path::{Path, PathBuf};
 use std::{env, fmt};
 
 use thiserror::Error;
 
-use crate::cache::{CacheError, KernelCache};
-use crate::jail::{Jail, Shown};
-use crate::session::{Place, Session, SessionError};
+use crate::cache::{KernelCache, KernelCacheError};
+use crate::jail::{BindMode, Jail};
+use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
 
 /// Environment variable with the path of the CRIU binary. It overrides all other search locations.
-pub const ENVIRONMENT: &str = "DRAY_CRIU";
+pub const CRIU_PATH_ENV: &str = "DRAY_CRIU";
 
 /// The path at which `deploy/setup-host.sh` installs CRIU.
-const INSTALLED: &str = "/opt/dray/criu/criu";
+const CRIU_INSTALL_PATH: &str = "/opt/dray/criu/criu";
 
 /// The oldest CRIU version with the notifications and options that this crate uses.
-const OLDEST: Version = Version { major: 4, minor: 0, sublevel: 0 };
+const CRIU_VERSION_MIN: CriuVersion = CriuVersion { major: 4, minor: 0, sublevel: 0 };
 
 /// The CRIU that is installed on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,33 +29,32 @@ pub struct Criu {
 /// An error locating or querying the CRIU binary.
 #[derive(Debug, Error)]
 pub enum CriuError {
-    #[error("CRIU not found (tried {tried}): run deploy/setup-host.sh or set {ENVIRONMENT}")]
-    Missing {
+    #[error("CRIU not found (tried {tried}): run deploy/setup-host.sh or set {CRIU_PATH_ENV}")]
+    NotFound {
         /// Comma-separated list of the paths searched for CRIU.
         tried: String,
     },
     #[error("failed to query the version and features of {program}")]
-    Ask {
+    Query {
         program: PathBuf,
         #[source]
-        cause: SessionError,
+        cause: CriuSessionError,
     },
-    #[error("{program} is CRIU {version}, but {OLDEST} or later is required: run deploy/setup-host.sh")]
-    Old {
-        program: PathBuf,
-        version: Version,
-    },
+    #[error(
+        "{program} is CRIU {version}, but {CRIU_VERSION_MIN} or later is required: run deploy/setup-host.sh"
+    )]
+    TooOld { program: PathBuf, version: CriuVersion },
 }
 
 /// A CRIU release number, `major.minor.sublevel`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Version {
+pub struct CriuVersion {
     pub major: i32,
     pub minor: i32,
     pub sublevel: i32,
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for CriuVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.major, self.minor, self.sublevel)
     }
@@ -63,8 +62,8 @@ impl fmt::Display for Version {
 
 /// The version of the installed CRIU and the optional features it supports on this kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Description {
-    pub version: Version,
+pub struct CriuInfo {
+    pub version: CriuVersion,
     /// Whether CRIU can track dirty pages with soft-dirty bits.
     pub track_memory: bool,
     /// Whether CRIU can serve pages on demand after a restore (userfaultfd).
@@ -81,7 +80,7 @@ impl Criu {
             }
             tried.push(program.display().to_string());
         }
-        Err(CriuError::Missing { tried: tried.join(", ") })
+        Err(CriuError::NotFound { tried: tried.join(", ") })
     }
 
     /// Uses the CRIU at `program`.
@@ -102,49 +101,56 @@ impl Criu {
     /// # Errors
     /// Fails if CRIU cannot be started or the cache cannot be stored. CRIU still works without the cache,
     /// only slower.
-    pub fn warm(&mut self) -> Result<(), CacheError> {
+    pub fn warm_cache(&mut self) -> Result<(), KernelCacheError> {
         self.cache = KernelCache::warm(&self.program)?;
         Ok(())
     }
 
     /// Starts a CRIU process in the environment `place`. The process then waits for a request.
-    pub fn start(&self, place: Place) -> Result<Session, SessionError> {
-        let mut setup = place.setup()?;
+    pub fn start(&self, environment: CriuEnvironment) -> Result<CriuSession, CriuSessionError> {
+        let mut setup = environment.setup()?;
         setup.mounts.extend(self.cache.mount());
-        Session::start(&self.program, setup)
+        CriuSession::start(&self.program, setup)
     }
 
     /// Starts a CRIU process in the environment `place`, confined to a jail that exposes only the host data
     /// paths in `shown`.
-    pub fn start_jailed(&self, place: Place, shown: &[(&Path, Shown)]) -> Result<Session, SessionError> {
-        let failed = |cause| SessionError::Start { program: self.program.clone(), cause };
-        let mut jail = Jail::around(&self.program).map_err(failed)?;
-        self.cache.show_in(&mut jail).map_err(failed)?;
+    pub fn start_jailed(
+        &self,
+        place: CriuEnvironment,
+        shown: &[(&Path, BindMode)],
+    ) -> Result<CriuSession, CriuSessionError> {
+        let failed = |cause| CriuSessionError::Start { program: self.program.clone(), cause };
+        let mut jail = Jail::for_program(&self.program).map_err(failed)?;
+        self.cache.bind_into(&mut jail).map_err(failed)?;
         for &(path, how) in shown {
-            jail.show(path, path, how)
-                .map_err(|cause| SessionError::Place { path: path.to_owned(), cause })?;
+            jail.bind(path, path, how)
+                .map_err(|cause| CriuSessionError::Environment { path: path.to_owned(), cause })?;
         }
         let mut setup = place.setup()?;
         setup.jail = Some(jail);
-        Session::start(&self.program, setup)
+        CriuSession::start(&self.program, setup)
     }
 
     /// Queries CRIU's version and features.
     ///
     /// # Errors
     /// Fails if CRIU cannot be started or is too old.
-    pub fn describe(&self) -> Result<Description, CriuError> {
-        let ask = |cause: SessionError| CriuError::Ask { program: self.program.clone(), cause };
-        let mut session = self.start(Place::default()).map_err(ask)?;
-        let request = Request { keep_open: Some(true), ..Request::of(Kind::Version) };
-        let numbers = session.call(&request).map_err(ask)?.version.unwrap_or_default();
-        let version =
-            Version { major: numbers.major, minor: numbers.minor, sublevel: numbers.sublevel.unwrap_or(0) };
-        if version < OLDEST {
-            return Err(CriuError::Old { program: self.program.clone(), version });
+    pub fn describe(&self) -> Result<CriuInfo, CriuError> {
+        let query_error = |cause: CriuSessionError| CriuError::Query { program: self.program.clone(), cause };
+        let mut session = self.start(CriuEnvironment::default()).map_err(query_error)?;
+        let request = CriuRequest { keep_open: Some(true), ..CriuRequest::of(Kind::Version) };
+        let numbers = session.call(&request).map_err(query_error)?.version.unwrap_or_default();
+        let version = CriuVersion {
+            major: numbers.major,
+            minor: numbers.minor,
+            sublevel: numbers.sublevel.unwrap_or(0),
+        };
+        if version < CRIU_VERSION_MIN {
+            return Err(CriuError::TooOld { program: self.program.clone(), version });
         }
-        let features = session.call(&feature_check()).map_err(ask)?.features.unwrap_or_default();
-        Ok(Description {
+        let features = session.call(&feature_check()).map_err(query_error)?.features.unwrap_or_default();
+        Ok(CriuInfo {
             version,
             track_memory: features.mem_track.unwrap_or(false),
             lazy_pages: features.lazy_pages.unwrap_or(false),
@@ -153,10 +159,10 @@ impl Criu {
 }
 
 fn candidates() -> Vec<PathBuf> {
-    if let Some(named) = env::var_os(ENVIRONMENT) {
+    if let Some(named) = env::var_os(CRIU_PATH_ENV) {
         return vec![PathBuf::from(named)];
     }
     let path = env::var_os("PATH").unwrap_or_default();
     let searched = env::split_paths(&path).map(|dir| dir.join("criu"));
-    [PathBuf::from(INSTALLED)].into_iter().chain(searched).collect()
+    [PathBuf::from(CRIU_INSTALL_PATH)].into_iter().chain(searched).collect()
 }

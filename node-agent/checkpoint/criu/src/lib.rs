@@ -5,6 +5,7 @@
 
 mod breakpoints;
 pub mod cache;
+pub mod cgroup_attach;
 mod cgroups;
 pub mod cow;
 pub mod image;
@@ -12,17 +13,19 @@ pub mod jail;
 pub mod join;
 pub mod launch;
 pub mod log;
-pub mod moves;
 mod namespaces;
 pub mod rpc;
 pub mod session;
 mod sys;
 pub mod wire;
 
-pub use breakpoints::QuickBreakpoints;
-pub use cache::{CacheError, KernelCache};
-pub use launch::{Criu, CriuError, Description, Version};
-pub use moves::QuickMoves;
-pub use namespaces::Shares;
-pub use session::{Answer, Event, Notification, Place, Refused, Session, SessionError, refusal};
+pub use breakpoints::FastBreakpoints;
+pub use cache::{KernelCache, KernelCacheError};
+pub use cgroup_attach::FastCgroupAttach;
+pub use launch::{Criu, CriuError, CriuInfo, CriuVersion};
+pub use namespaces::SharedNamespaces;
+pub use session::{
+    CriuEnvironment, CriuEvent, CriuNotification, CriuSession, CriuSessionError, HookRefusal, HookResult,
+    refusal,
+};
 pub use sys::ChildMount;

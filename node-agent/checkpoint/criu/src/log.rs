@@ -6,12 +6,12 @@ use std::fs;
 use std::path::Path;
 
 /// Number of CRIU log lines included in an error.
-const LINES: usize = 12;
+const TAIL_LINES: usize = 12;
 
 /// Harmless lines that CRIU logs even on success: the limit cannot be raised without `CAP_SYS_RESOURCE`, the
 /// clone flags work on every kernel since 3.8, and CRIU finds our gate (`withhold::gate`) where it looks for
 /// a parent dump.
-const ALWAYS: [&str; 3] = [
+const HARMLESS_LINES: [&str; 3] = [
     "Can't setup RLIMIT_NOFILE for self",
     "Set CLONE_PARENT | CLONE_NEWPID",
     "Unable to open inventory.img: Not a directory",
@@ -30,16 +30,18 @@ impl LogTail {
     pub fn read(path: &Path) -> Self {
         match fs::read(path) {
             Ok(bytes) => Self::of(&String::from_utf8_lossy(&bytes)),
-            Err(cause) => Self { lines: vec![format!("(failed to read CRIU log {}: {cause})", path.display())] },
+            Err(cause) => {
+                Self { lines: vec![format!("(failed to read CRIU log {}: {cause})", path.display())] }
+            }
         }
     }
 
     fn of(text: &str) -> Self {
-        let telling =
-            |line: &&str| !line.trim().is_empty() && !ALWAYS.iter().any(|known| line.contains(known));
+        let is_relevant =
+            |line: &&str| !line.trim().is_empty() && !HARMLESS_LINES.iter().any(|known| line.contains(known));
         let lines: Vec<String> =
-            text.lines().filter(telling).map(|line| line.trim_end().to_owned()).collect();
-        let start = lines.len().saturating_sub(LINES);
+            text.lines().filter(is_relevant).map(|line| line.trim_end().to_owned()).collect();
+        let start = lines.len().saturating_sub(TAIL_LINES);
         Self { lines: lines[start..].to_vec() }
     }
 }
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_the_last_telling_lines() {
+    fn keeps_last_relevant_lines() {
         let noise = "Error (criu/util.c:1534): rlimit: Can't setup RLIMIT_NOFILE for self: Operation not permitted\n\n";
         let many: String = (0..20).map(|n| format!("Error (criu/x.c:{n}): no {n}\n")).collect();
         let tail = LogTail::of(&format!("{noise}{many}")).to_string();
@@ -69,14 +71,14 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_has_the_cause() {
+    fn first_line_is_first_error() {
         let tail =
             LogTail::of("Warn  (a.c:1): odd\nError (b.c:2): no pipes\nError (c.c:3): Dumping FAILED.\n");
         assert_eq!(tail.to_string().lines().next(), Some("Error (b.c:2): no pipes"));
     }
 
     #[test]
-    fn a_missing_log_is_named() {
+    fn reports_path_of_missing_log() {
         let tail = LogTail::read(Path::new("/nonexistent/dump.log")).to_string();
         assert!(tail.contains("/nonexistent/dump.log"), "{tail}");
     }

@@ -18,13 +18,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::Place;
+use crate::CriuEnvironment;
 use crate::sys::ChildMount;
 
-impl Place {
+impl CriuEnvironment {
     /// Lets CRIU open the namespaces of `init` from any user namespace. Any symlinks needed for that are
     /// created in `dir`.
-    pub fn show_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
+    pub fn expose_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
         let namespaces = PathBuf::from(format!("/proc/{init}/ns"));
         // The `/proc` files of a non-dumpable process are owned by root of the user namespace of its last
         // exec (proc_pid(5)). If the process has exited, CRIU reports that.
@@ -52,14 +52,14 @@ impl Place {
 /// The namespaces that a secondary container shares with the main container of its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Shares {
+pub enum SharedNamespaces {
     /// The network namespace and the user namespace that owns it.
     Network,
     /// The network, user and PID namespaces.
     Processes,
 }
 
-impl Shares {
+impl SharedNamespaces {
     /// The shared namespaces, as `CLONE_NEW*` flags.
     #[must_use]
     pub fn namespaces(self) -> i32 {

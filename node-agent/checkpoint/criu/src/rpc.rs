@@ -50,7 +50,7 @@ pub struct InheritFd {
 
 /// The options of a CRIU dump or restore request.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Options {
+pub struct CriuOptions {
     /// The image directory: a descriptor of the *client*, opened by CRIU through `/proc/<client>/fd`.
     #[prost(int32, required, tag = "1")]
     pub images_dir_fd: i32,
@@ -117,7 +117,7 @@ pub struct Options {
 /// Optional CRIU features. A request sets those to check to `true`; the response reports whether they are
 /// supported.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Features {
+pub struct CriuFeatures {
     /// Dirty page tracking with soft-dirty bits.
     #[prost(bool, optional, tag = "1")]
     pub mem_track: Option<bool>,
@@ -128,12 +128,12 @@ pub struct Features {
 
 /// An RPC message sent to CRIU.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Request {
+pub struct CriuRequest {
     #[prost(enumeration = "Kind", required, tag = "1")]
     pub kind: i32,
     /// Set in dump and restore requests.
     #[prost(message, optional, tag = "2")]
-    pub options: Option<Options>,
+    pub options: Option<CriuOptions>,
     /// Set in the reply to a notification: whether CRIU should continue.
     #[prost(bool, optional, tag = "3")]
     pub notify_success: Option<bool>,
@@ -142,7 +142,7 @@ pub struct Request {
     pub keep_open: Option<bool>,
     /// Set in feature check requests.
     #[prost(message, optional, tag = "5")]
-    pub features: Option<Features>,
+    pub features: Option<CriuFeatures>,
 }
 
 /// CRIU's response to a restore request.
@@ -177,7 +177,7 @@ pub struct VersionNumbers {
 
 /// An RPC message received from CRIU.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Response {
+pub struct CriuResponse {
     #[prost(enumeration = "Kind", required, tag = "1")]
     pub kind: i32,
     #[prost(bool, required, tag = "2")]
@@ -193,7 +193,7 @@ pub struct Response {
     pub errno: Option<i32>,
     /// Set in the response to a feature check.
     #[prost(message, optional, tag = "8")]
-    pub features: Option<Features>,
+    pub features: Option<CriuFeatures>,
     /// The *first* error that CRIU logged, which is not necessarily the fatal one.
     #[prost(string, optional, tag = "9")]
     pub message: Option<String>,
@@ -202,7 +202,7 @@ pub struct Response {
     pub version: Option<VersionNumbers>,
 }
 
-impl Request {
+impl CriuRequest {
     /// Creates a request of type `kind` with no other fields set.
     #[must_use]
     pub fn of(kind: Kind) -> Self {
@@ -211,14 +211,14 @@ impl Request {
 
     /// Creates the reply to a notification, which makes CRIU continue or abort.
     #[must_use]
-    pub fn answer(go_on: bool) -> Self {
-        Self { notify_success: Some(go_on), ..Self::of(Kind::Notify) }
+    pub fn notify_reply(proceed: bool) -> Self {
+        Self { notify_success: Some(proceed), ..Self::of(Kind::Notify) }
     }
 }
 
 /// Builds a feature check request, which also makes CRIU probe the kernel. The RPC session stays open
 /// afterwards.
-pub(crate) fn feature_check() -> Request {
-    let features = Features { mem_track: Some(true), lazy_pages: Some(true) };
-    Request { features: Some(features), keep_open: Some(true), ..Request::of(Kind::FeatureCheck) }
+pub(crate) fn feature_check() -> CriuRequest {
+    let features = CriuFeatures { mem_track: Some(true), lazy_pages: Some(true) };
+    CriuRequest { features: Some(features), keep_open: Some(true), ..CriuRequest::of(Kind::FeatureCheck) }
 }

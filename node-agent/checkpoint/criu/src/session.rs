@@ -29,15 +29,15 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use thiserror::Error;
 
 use crate::log::LogTail;
-use crate::rpc::{Kind, Request, Response};
-use crate::sys::{self, CgroupVisit, ChildSetup};
+use crate::rpc::{CriuRequest, CriuResponse, Kind};
+use crate::sys::{self, CgroupNamespaceSetup, ChildSetup};
 
 /// Size of the RPC receive buffer. CRIU's largest message is a few hundred bytes.
-const MESSAGE_BYTES: usize = 64 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
 /// A hook point at which CRIU pauses and waits for a reply. The names match CRIU's action scripts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum CriuEvent {
     /// During a dump: CRIU is ready and has not touched the container yet.
     PreDump,
     /// During a dump: CRIU has seized the threads but has not inspected them yet.
@@ -65,8 +65,8 @@ pub enum Event {
     Other(String),
 }
 
-impl Event {
-    fn named(name: &str) -> Self {
+impl CriuEvent {
+    fn from_name(name: &str) -> Self {
         match name {
             "pre-dump" => Self::PreDump,
             "query-ext-files" => Self::QueryExtFiles,
@@ -83,10 +83,10 @@ impl Event {
     }
 }
 
-/// A message from CRIU reporting that it has reached an [`Event`].
+/// A message from CRIU reporting that it has reached an [`CriuEvent`].
 #[derive(Debug)]
-pub struct Notification {
-    pub event: Event,
+pub struct CriuNotification {
+    pub event: CriuEvent,
     /// PID of the restored init. CRIU sends it at `setup-namespaces` and `post-restore`.
     pub pid: Option<i32>,
     /// A file descriptor attached to the notification.
@@ -96,12 +96,12 @@ pub struct Notification {
 /// The error with which a hook aborts a dump or restore.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{reason}")]
-pub struct Refused {
+pub struct HookRefusal {
     /// User-facing explanation of why the hook refused.
     pub reason: String,
 }
 
-impl Refused {
+impl HookRefusal {
     #[must_use]
     pub fn because(reason: impl Into<String>) -> Self {
         Self { reason: reason.into() }
@@ -109,11 +109,11 @@ impl Refused {
 }
 
 /// The result of a CRIU hook: `Ok` continues the dump or restore, `Err` aborts it.
-pub type Answer = Result<(), Refused>;
+pub type HookResult = Result<(), HookRefusal>;
 
 /// An error in an RPC session with CRIU.
 #[derive(Debug, Error)]
-pub enum SessionError {
+pub enum CriuSessionError {
     #[error("failed to start {program}")]
     Start {
         program: PathBuf,
@@ -122,41 +122,39 @@ pub enum SessionError {
     },
     /// A namespace, cgroup or jail path needed to start CRIU could not be opened.
     #[error("failed to open {path} while setting up CRIU's environment")]
-    Place {
+    Environment {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
     #[error("failed to communicate with CRIU")]
-    Talk(#[source] io::Error),
+    Socket(#[source] io::Error),
     #[error("failed to decode RPC message from CRIU")]
     Decode(#[from] prost::DecodeError),
     /// CRIU crashed or was killed before responding. The state of the container is unknown.
-    #[error("CRIU exited without responding ({status}): {said}{log}")]
-    Gone {
+    #[error("CRIU exited without responding ({status}): {stderr}{log}")]
+    Exited {
         /// CRIU's exit status.
         status: String,
-        said: String,
+        stderr: String,
         log: LogTail,
     },
     /// CRIU reported a failure and rolled back its changes.
     #[error("CRIU failed: {log}")]
-    Failed {
-        log: LogTail,
-    },
+    Failed { log: LogTail },
     /// A hook refused to continue, and CRIU rolled back its changes.
     #[error("aborted in CRIU's {event:?} hook")]
     Refused {
         /// The event at which the hook refused.
-        event: Event,
+        event: CriuEvent,
         #[source]
-        reason: Refused,
+        reason: HookRefusal,
     },
 }
 
 /// The namespaces, cgroups, descriptors and mounts with which a CRIU process starts.
 #[derive(Debug, Default)]
-pub struct Place {
+pub struct CriuEnvironment {
     /// The network namespace for CRIU, for example `/proc/4711/ns/net`.
     pub network: Option<PathBuf>,
     /// Cgroup directories that become the roots of CRIU's new cgroup namespace. CRIU itself stays in the
@@ -170,53 +168,53 @@ pub struct Place {
 
 /// A running CRIU process and its RPC socket.
 #[derive(Debug)]
-pub struct Session {
+pub struct CriuSession {
     // Declared first so that the socket is closed before waiting for the child.
     socket: Option<OwnedFd>,
     child: Child,
     process: OwnedFd,
-    said: File,
+    stderr: File,
 }
 
-impl Place {
-    pub(super) fn setup(self) -> Result<ChildSetup, SessionError> {
+impl CriuEnvironment {
+    pub(super) fn setup(self) -> Result<ChildSetup, CriuSessionError> {
         let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
-        let cgroups = if self.cgroups.is_empty() { None } else { Some(visit(&self.cgroups)?) };
+        let cgroups = if self.cgroups.is_empty() { None } else { Some(open_cgroup_procs(&self.cgroups)?) };
         Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts, jail: None })
     }
 }
 
 /// Opens, for each hierarchy, `cgroup.procs` of the cgroup that CRIU joins temporarily and of this process's
 /// cgroup, to which it returns.
-fn visit(dirs: &[PathBuf]) -> Result<CgroupVisit, SessionError> {
-    let door = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
+fn open_cgroup_procs(dirs: &[PathBuf]) -> Result<CgroupNamespaceSetup, CriuSessionError> {
+    let open_procs = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
     let back = crate::cgroups::own_cgroups(dirs)
-        .map_err(|cause| SessionError::Place { path: PathBuf::from("/proc/self/cgroup"), cause })?;
-    Ok(CgroupVisit {
-        visit: dirs.iter().map(|dir| door(dir)).collect::<Result<_, _>>()?,
-        back: back.iter().map(|dir| door(dir)).collect::<Result<_, _>>()?,
+        .map_err(|cause| CriuSessionError::Environment { path: PathBuf::from("/proc/self/cgroup"), cause })?;
+    Ok(CgroupNamespaceSetup {
+        root_procs: dirs.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
+        original_procs: back.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
     })
 }
 
-fn open(path: &Path, flags: OFlags) -> Result<OwnedFd, SessionError> {
+fn open(path: &Path, flags: OFlags) -> Result<OwnedFd, CriuSessionError> {
     rustix::fs::open(path, flags | OFlags::CLOEXEC, rustix::fs::Mode::empty())
-        .map_err(|errno| SessionError::Place { path: path.to_owned(), cause: errno.into() })
+        .map_err(|errno| CriuSessionError::Environment { path: path.to_owned(), cause: errno.into() })
 }
 
-impl Session {
+impl CriuSession {
     /// Starts `program` as `criu swrk`. CRIU does nothing until it gets a request.
-    pub(super) fn start(program: &Path, mut setup: ChildSetup) -> Result<Self, SessionError> {
-        let failed = |cause: io::Error| SessionError::Start { program: program.to_owned(), cause };
+    pub(super) fn start(program: &Path, mut setup: ChildSetup) -> Result<Self, CriuSessionError> {
+        let failed = |cause: io::Error| CriuSessionError::Start { program: program.to_owned(), cause };
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(|errno| failed(errno.into()))?;
-        let said = rustix::fs::memfd_create("criu-stderr", MemfdFlags::CLOEXEC)
+        let stderr = rustix::fs::memfd_create("criu-stderr", MemfdFlags::CLOEXEC)
             .map_err(|errno| failed(errno.into()))
             .map(File::from)?;
         let mut command = Command::new(program);
         command.arg("swrk").arg(theirs.as_raw_fd().to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null());
-        command.stderr(said.try_clone().map_err(failed)?);
+        command.stderr(stderr.try_clone().map_err(failed)?);
         setup.inherit.push(theirs);
         sys::prepare(&mut command, setup);
         let child = command.spawn().map_err(failed)?;
@@ -224,7 +222,7 @@ impl Session {
             .ok_or(Errno::SRCH)
             .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
             .map_err(|errno| failed(errno.into()))?;
-        Ok(Self { socket: Some(ours), child, process, said })
+        Ok(Self { socket: Some(ours), child, process, stderr })
     }
 
     /// Returns the PID of the CRIU process.
@@ -234,7 +232,7 @@ impl Session {
     }
 
     /// Sends CRIU a request that triggers no notifications, and returns the response.
-    pub fn call(&mut self, request: &Request) -> Result<Response, SessionError> {
+    pub fn call(&mut self, request: &CriuRequest) -> Result<CriuResponse, CriuSessionError> {
         self.run(request, Path::new(""), &mut |_| Ok(()))
     }
 
@@ -243,38 +241,38 @@ impl Session {
     ///
     /// # Errors
     /// Fails if `hook` refuses, CRIU reports a failure, or CRIU exits without responding
-    /// ([`SessionError::Gone`]).
+    /// ([`CriuSessionError::Exited`]).
     pub fn run(
         &mut self,
-        request: &Request,
+        request: &CriuRequest,
         log: &Path,
-        hook: &mut dyn FnMut(Notification) -> Answer,
-    ) -> Result<Response, SessionError> {
-        let mut refusal: Option<(Event, Refused)> = None;
+        hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+    ) -> Result<CriuResponse, CriuSessionError> {
+        let mut refusal: Option<(CriuEvent, HookRefusal)> = None;
         if self.send(request).is_err() {
-            return Err(self.gone(log));
+            return Err(self.exited_error(log));
         }
         loop {
-            let Some((response, fd)) = self.receive()? else { return Err(self.gone(log)) };
+            let Some((response, fd)) = self.receive()? else { return Err(self.exited_error(log)) };
             let Some(notify) = response.notify.as_ref().filter(|_| response.kind() == Kind::Notify) else {
                 return match refusal {
-                    Some((event, reason)) => Err(SessionError::Refused { event, reason }),
+                    Some((event, reason)) => Err(CriuSessionError::Refused { event, reason }),
                     None if response.success => Ok(response),
-                    None => Err(SessionError::Failed { log: LogTail::read(log) }),
+                    None => Err(CriuSessionError::Failed { log: LogTail::read(log) }),
                 };
             };
-            let event = Event::named(notify.script());
-            let answer = hook(Notification { event: event.clone(), pid: notify.pid, fd });
-            let sent = self.send(&Request::answer(answer.is_ok()));
+            let event = CriuEvent::from_name(notify.script());
+            let answer = hook(CriuNotification { event: event.clone(), pid: notify.pid, fd });
+            let sent = self.send(&CriuRequest::notify_reply(answer.is_ok()));
             // Keep the first refusal as the cause. CRIU may call the hook again while rolling back.
             refusal = refusal.or(answer.err().map(|reason| (event, reason)));
             if sent.is_err() {
-                return Err(self.gone(log));
+                return Err(self.exited_error(log));
             }
         }
     }
 
-    fn send(&self, request: &Request) -> Result<(), Errno> {
+    fn send(&self, request: &CriuRequest) -> Result<(), Errno> {
         let bytes = request.encode_to_vec();
         let socket = self.socket.as_ref().ok_or(Errno::PIPE)?;
         let parts = [IoSlice::new(&bytes)];
@@ -283,13 +281,13 @@ impl Session {
 
     /// Receives the next message, or `None` if CRIU has closed the socket or exited. Exit is checked
     /// separately, because restored processes may keep CRIU's end of the socket open.
-    fn receive(&self) -> Result<Option<(Response, Option<OwnedFd>)>, SessionError> {
-        let mut bytes = vec![0_u8; MESSAGE_BYTES];
+    fn receive(&self) -> Result<Option<(CriuResponse, Option<OwnedFd>)>, CriuSessionError> {
+        let mut bytes = vec![0_u8; RECEIVE_BUFFER_BYTES];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let Some(socket) = &self.socket else { return Ok(None) };
         let mut either = [PollFd::new(socket, PollFlags::IN), PollFd::new(&self.process, PollFlags::IN)];
-        retry(|| poll(&mut either, None)).map_err(|errno| SessionError::Talk(errno.into()))?;
+        retry(|| poll(&mut either, None)).map_err(|errno| CriuSessionError::Socket(errno.into()))?;
         // A message that CRIU sent before exiting is still received.
         if either[0].revents().is_empty() {
             return Ok(None);
@@ -300,33 +298,33 @@ impl Session {
         let received = match received {
             Ok(received) => received,
             Err(Errno::CONNRESET | Errno::PIPE) => return Ok(None),
-            Err(errno) => return Err(SessionError::Talk(errno.into())),
+            Err(errno) => return Err(CriuSessionError::Socket(errno.into())),
         };
         if received.bytes == 0 {
             return Ok(None);
         }
         if received.flags.contains(ReturnFlags::TRUNC) {
-            return Err(SessionError::Talk(io::Error::from(Errno::MSGSIZE)));
+            return Err(CriuSessionError::Socket(io::Error::from(Errno::MSGSIZE)));
         }
         let fd = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
-        Ok(Some((Response::decode(&bytes[..received.bytes])?, fd)))
+        Ok(Some((CriuResponse::decode(&bytes[..received.bytes])?, fd)))
     }
 
-    fn gone(&mut self, log: &Path) -> SessionError {
-        let status = self.end();
-        let mut said = String::new();
-        let read = self.said.rewind().and_then(|()| self.said.read_to_string(&mut said));
-        if read.is_err() || said.trim().is_empty() {
-            said.clear();
+    fn exited_error(&mut self, log: &Path) -> CriuSessionError {
+        let status = self.close_and_wait();
+        let mut stderr = String::new();
+        let read = self.stderr.rewind().and_then(|()| self.stderr.read_to_string(&mut stderr));
+        if read.is_err() || stderr.trim().is_empty() {
+            stderr.clear();
         }
-        SessionError::Gone { status, said, log: LogTail::read(log) }
+        CriuSessionError::Exited { status, stderr, log: LogTail::read(log) }
     }
 
     /// Closes the socket, waits for CRIU to exit on its own and returns its exit status as text.
-    fn end(&mut self) -> String {
+    fn close_and_wait(&mut self) -> String {
         drop(self.socket.take());
         // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops. So poll
         // the pidfd and call wait only after CRIU has exited.
@@ -340,9 +338,9 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for CriuSession {
     fn drop(&mut self) {
-        let _status = self.end();
+        let _status = self.close_and_wait();
     }
 }
 
@@ -356,6 +354,6 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
 }
 
 /// Converts an error and its causes into a hook refusal, which holds only text.
-pub fn refusal(error: &dyn std::error::Error) -> Refused {
-    Refused { reason: chain(error) }
+pub fn refusal(error: &dyn std::error::Error) -> HookRefusal {
+    HookRefusal { reason: chain(error) }
 }

@@ -23,7 +23,7 @@ pub(crate) struct ChildSetup {
     /// The network namespace that the child enters.
     pub(crate) network: Option<OwnedFd>,
     /// The cgroup namespace that the child creates.
-    pub(crate) cgroups: Option<CgroupVisit>,
+    pub(crate) cgroups: Option<CgroupNamespaceSetup>,
     /// Mounts that the child creates in a new mount namespace. With no mounts and no jail, the child stays in
     /// its parent's namespace.
     pub(crate) mounts: Vec<ChildMount>,
@@ -34,12 +34,12 @@ pub(crate) struct ChildSetup {
 /// Describes a new cgroup namespace. The child temporarily joins other cgroups so that they become the
 /// namespace's roots.
 #[derive(Debug)]
-pub(crate) struct CgroupVisit {
+pub(crate) struct CgroupNamespaceSetup {
     /// The `cgroup.procs` files of the cgroups that become the namespace's roots.
-    pub(crate) visit: Vec<OwnedFd>,
+    pub(crate) root_procs: Vec<OwnedFd>,
     /// The `cgroup.procs` files of the cgroups to return to. They are opened in advance, because inside the
     /// new namespace they may be invisible or, with `nsdelegate`, inaccessible.
-    pub(crate) back: Vec<OwnedFd>,
+    pub(crate) original_procs: Vec<OwnedFd>,
 }
 
 /// A mount that a child process creates between fork and exec.
@@ -64,9 +64,9 @@ impl ChildSetup {
             setns(network, CloneFlags::CLONE_NEWNET)?;
         }
         if let Some(cgroups) = &self.cgroups {
-            enter(&cgroups.visit)?;
+            enter(&cgroups.root_procs)?;
             let made = unshare(CloneFlags::CLONE_NEWCGROUP);
-            enter(&cgroups.back)?;
+            enter(&cgroups.original_procs)?;
             made?;
         }
         if !self.mounts.is_empty() || self.jail.is_some() {
@@ -90,9 +90,9 @@ impl ChildMount {
 
 /// Moves the calling process into the cgroups with these `cgroup.procs` files. The kernel interprets "0" as
 /// the writing process.
-fn enter(doors: &[OwnedFd]) -> io::Result<()> {
-    for door in doors {
-        write(door, b"0")?;
+fn enter(procs_files: &[OwnedFd]) -> io::Result<()> {
+    for procs_file in procs_files {
+        write(procs_file, b"0")?;
     }
     Ok(())
 }

@@ -21,10 +21,10 @@ const FIELDS_MAX: usize = 1 << 20;
 
 /// An error parsing a protobuf message in a CRIU image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Malformed {
+pub enum MalformedMessage {
     /// The bytes are not a valid message, or have too many fields.
     #[error("protobuf message is corrupt or too long")]
-    Damaged,
+    Corrupt,
     /// The field with this number is missing, duplicated or invalid.
     #[error("protobuf field {0} is missing, duplicated or has an invalid value")]
     Field(u32),
@@ -32,7 +32,7 @@ pub enum Malformed {
 
 /// A schema-less protobuf message: a list of field numbers and values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Message<'a>(Vec<(u32, Value<'a>)>);
+pub struct RawMessage<'a>(Vec<(u32, Value<'a>)>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Value<'a> {
@@ -40,37 +40,37 @@ enum Value<'a> {
     Bytes(Cow<'a, [u8]>),
 }
 
-/// Parses the length-prefixed entries of a CRIU image. `body` starts after the magic numbers.
-pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
+/// Parses the length-prefixed entries of a CRIU image. `encode_body` starts after the magic numbers.
+pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
         let parts = rest.split_first_chunk();
         let parts =
             parts.and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
-        let Some((entry, rest)) = parts else { return Some(Err(Malformed::Damaged)) };
+        let Some((entry, rest)) = parts else { return Some(Err(MalformedMessage::Corrupt)) };
         body = rest;
-        Some(Message::parse(entry))
+        Some(RawMessage::parse(entry))
     })
 }
 
 /// Encodes entries as the body of a CRIU image, the part after the magic numbers.
 #[must_use]
-pub fn body(entries: &[Message<'_>]) -> Vec<u8> {
+pub fn encode_body(entries: &[RawMessage<'_>]) -> Vec<u8> {
     let mut body = Vec::new();
-    for entry in entries.iter().map(Message::encode) {
+    for entry in entries.iter().map(RawMessage::encode) {
         body.extend(u32::try_from(entry.len()).unwrap_or(u32::MAX).to_le_bytes());
         body.extend(entry);
     }
     body
 }
 
-impl<'a> Message<'a> {
-    fn parse(mut rest: &'a [u8]) -> Result<Self, Malformed> {
+impl<'a> RawMessage<'a> {
+    fn parse(mut rest: &'a [u8]) -> Result<Self, MalformedMessage> {
         let mut fields = Vec::new();
         while !rest.is_empty() && fields.len() < FIELDS_MAX {
-            fields.push(take_field(&mut rest).ok_or(Malformed::Damaged)?);
+            fields.push(take_field(&mut rest).ok_or(MalformedMessage::Corrupt)?);
         }
-        if rest.is_empty() { Ok(Self(fields)) } else { Err(Malformed::Damaged) }
+        if rest.is_empty() { Ok(Self(fields)) } else { Err(MalformedMessage::Corrupt) }
     }
 
     #[must_use]
@@ -104,17 +104,22 @@ impl<'a> Message<'a> {
     }
 
     /// Parses the messages in a repeated field.
-    pub fn messages(&self, field: u32) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
-        self.values(field).map(move |value| Message::parse(value.bytes().ok_or(Malformed::Field(field))?))
+    pub fn messages(&self, field: u32) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
+        self.values(field)
+            .map(move |value| RawMessage::parse(value.bytes().ok_or(MalformedMessage::Field(field))?))
     }
 
     /// Returns the path in a required field.
     ///
     /// # Errors
     /// Fails if the field is missing, duplicated, not a string, or contains a NUL byte.
-    pub fn path(&self, field: u32) -> Result<&Path, Malformed> {
+    pub fn path(&self, field: u32) -> Result<&Path, MalformedMessage> {
         let text = self.bytes(field)?;
-        if text.contains(&0) { Err(Malformed::Field(field)) } else { Ok(Path::new(OsStr::from_bytes(text))) }
+        if text.contains(&0) {
+            Err(MalformedMessage::Field(field))
+        } else {
+            Ok(Path::new(OsStr::from_bytes(text)))
+        }
     }
 
     pub fn has(&self, field: u32) -> bool {
@@ -122,35 +127,35 @@ impl<'a> Message<'a> {
     }
 
     /// Parses the message in a required field.
-    pub fn message(&self, field: u32) -> Result<Message<'_>, Malformed> {
-        Message::parse(self.bytes(field)?)
+    pub fn message(&self, field: u32) -> Result<RawMessage<'_>, MalformedMessage> {
+        RawMessage::parse(self.bytes(field)?)
     }
 
     /// Returns the bytes of a required field.
-    pub fn bytes(&self, field: u32) -> Result<&[u8], Malformed> {
-        self.only(field)?.and_then(Value::bytes).ok_or(Malformed::Field(field))
+    pub fn bytes(&self, field: u32) -> Result<&[u8], MalformedMessage> {
+        self.only(field)?.and_then(Value::bytes).ok_or(MalformedMessage::Field(field))
     }
 
     /// Returns a 32-bit integer field. A missing field reads as zero, as it does in CRIU.
-    pub fn number(&self, field: u32) -> Result<u32, Malformed> {
-        u32::try_from(self.long(field)?).map_err(|_| Malformed::Field(field))
+    pub fn number(&self, field: u32) -> Result<u32, MalformedMessage> {
+        u32::try_from(self.long(field)?).map_err(|_| MalformedMessage::Field(field))
     }
 
     /// Returns a 64-bit integer field. A missing field reads as zero, as it does in CRIU.
-    pub fn long(&self, field: u32) -> Result<u64, Malformed> {
-        self.only(field)?.map_or(Some(0), Value::number).ok_or(Malformed::Field(field))
+    pub fn long(&self, field: u32) -> Result<u64, MalformedMessage> {
+        self.only(field)?.map_or(Some(0), Value::number).ok_or(MalformedMessage::Field(field))
     }
 
     /// Returns the 32-bit integers in a repeated field.
-    pub fn numbers(&self, field: u32) -> Result<Vec<u32>, Malformed> {
+    pub fn numbers(&self, field: u32) -> Result<Vec<u32>, MalformedMessage> {
         let numbers = self.values(field).map(|value| u32::try_from(value.number()?).ok());
-        numbers.collect::<Option<_>>().ok_or(Malformed::Field(field))
+        numbers.collect::<Option<_>>().ok_or(MalformedMessage::Field(field))
     }
 
-    fn only(&self, field: u32) -> Result<Option<&Value<'a>>, Malformed> {
+    fn only(&self, field: u32) -> Result<Option<&Value<'a>>, MalformedMessage> {
         let mut values = self.values(field);
         let first = values.next();
-        if values.next().is_none() { Ok(first) } else { Err(Malformed::Field(field)) }
+        if values.next().is_none() { Ok(first) } else { Err(MalformedMessage::Field(field)) }
     }
 
     fn values(&self, field: u32) -> impl Iterator<Item = &Value<'a>> {
@@ -194,8 +199,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_two_readers_could_understand_differently_is_refused() {
-        let read = |bytes| Message::parse(bytes).unwrap();
+    fn rejects_ambiguous_encodings() {
+        let read = |bytes| RawMessage::parse(bytes).unwrap();
         assert_eq!(read(b"\x08\x07").number(1), Ok(7));
         assert!(read(b"\x08\x07\x08\x00").number(1).is_err(), "duplicate field");
         assert!(read(b"\x0a\x00\x0a\x00").message(1).is_err(), "message split across two fields");
@@ -206,10 +211,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_can_be_written(bytes in proptest::collection::vec(0_u8..20, 0..8)) {
+        fn parsed_messages_round_trip(bytes in proptest::collection::vec(0_u8..20, 0..8)) {
             entries(&bytes).for_each(drop);
-            if let Ok(message) = Message::parse(&bytes) {
-                let written = body(std::slice::from_ref(&message));
+            if let Ok(message) = RawMessage::parse(&bytes) {
+                let written = encode_body(std::slice::from_ref(&message));
                 prop_assert_eq!(entries(&written).collect::<Vec<_>>(), [Ok(message)]);
             }
         }

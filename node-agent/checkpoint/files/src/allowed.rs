@@ -4,45 +4,51 @@
 use std::ops::Range;
 
 use crate::attributes::is_local;
-use crate::record::{Attribute, Entry, Kind};
+use crate::record::{Attribute, Entry, EntryKind};
 
 /// Restrictions on the entries of a received directory tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Allowed {
-    pub purpose: Purpose,
+pub struct TreePolicy {
+    pub purpose: TreePurpose,
     /// The permitted UID and GID ranges.
     pub owners: Vec<Range<u32>>,
 }
 
 /// How a transferred directory tree is used, which determines the entries it may contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum TreePurpose {
     /// An overlayfs upper directory.
     Layer,
     /// A directory that is mounted into the container as is.
     Data,
     /// Regular files that the node reads, such as logs and CRIU's images.
-    Records,
+    PlainFiles,
 }
 
-impl Allowed {
+impl TreePolicy {
     /// Returns the reason why an entry violates the policy, if it does.
-    pub(super) fn objection(&self, entry: &Entry) -> Option<String> {
-        if self.purpose == Purpose::Records && !is_record(entry) {
+    pub(super) fn violation(&self, entry: &Entry) -> Option<String> {
+        if self.purpose == TreePurpose::PlainFiles && !is_plain_file(entry) {
             return Some("must be a regular file without setuid or setgid bits".to_owned());
         }
         match entry.kind() {
             // The link target was already checked, and a hard link entry has no metadata of its own.
-            Kind::HardLink => return None,
+            EntryKind::HardLink => return None,
             // An overlayfs whiteout. Any user may create one, and it can't be opened.
-            Kind::CharacterDevice if (entry.major, entry.minor) == (0, 0) => {}
-            Kind::CharacterDevice | Kind::BlockDevice => {
+            EntryKind::CharacterDevice if (entry.major, entry.minor) == (0, 0) => {}
+            EntryKind::CharacterDevice | EntryKind::BlockDevice => {
                 return Some(format!("is a device node ({}:{})", entry.major, entry.minor));
             }
-            Kind::Directory | Kind::File | Kind::Symlink | Kind::Fifo | Kind::Socket | Kind::Unknown => {}
+            EntryKind::Directory
+            | EntryKind::File
+            | EntryKind::Symlink
+            | EntryKind::Fifo
+            | EntryKind::Socket
+            | EntryKind::Unknown => {}
         }
         // A log or CRIU image may have inherited its group from a directory on the source node.
-        let mut ids = [entry.uid].into_iter().chain((self.purpose != Purpose::Records).then_some(entry.gid));
+        let mut ids =
+            [entry.uid].into_iter().chain((self.purpose != TreePurpose::PlainFiles).then_some(entry.gid));
         if let Some(id) = ids.find(|id| !self.owners.iter().any(|range| range.contains(id))) {
             return Some(format!("is owned by ID {id}, which is outside the container's ID ranges"));
         }
@@ -51,20 +57,21 @@ impl Allowed {
     }
 
     fn allows(&self, entry: &Entry, Attribute { name, value }: &Attribute) -> bool {
-        let is_overlaid = self.purpose == Purpose::Layer && entry.kind() == Kind::Directory;
+        let is_overlaid = self.purpose == TreePurpose::Layer && entry.kind() == EntryKind::Directory;
         match name.as_slice() {
             b"trusted.overlay.opaque" => is_overlaid,
             // Overlayfs resolves this path within the layers of the container's own image.
             b"trusted.overlay.redirect" => {
                 is_overlaid && value.split(|byte| *byte == b'/').all(|name| name != b"..")
             }
-            b"security.capability" => self.purpose != Purpose::Records,
+            b"security.capability" => self.purpose != TreePurpose::PlainFiles,
             // Node-local attributes are harmless, because they are never written.
             name => name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_") || is_local(name),
         }
     }
 }
 
-fn is_record(entry: &Entry) -> bool {
-    entry.path.is_empty() || (entry.kind() == Kind::File && entry.mode & (libc::S_ISUID | libc::S_ISGID) == 0)
+fn is_plain_file(entry: &Entry) -> bool {
+    entry.path.is_empty()
+        || (entry.kind() == EntryKind::File && entry.mode & (libc::S_ISUID | libc::S_ISGID) == 0)
 }

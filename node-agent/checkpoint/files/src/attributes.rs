@@ -14,7 +14,7 @@ use crate::record::Attribute;
 /// Node-local attributes, which are meaningless on another node: overlayfs layer bookkeeping
 /// (Documentation/filesystems/overlayfs.rst), security labels from the node's policy, and XFS and btrfs
 /// internals.
-const LOCAL: [&[u8]; 13] = [
+const NODE_LOCAL_XATTRS: [&[u8]; 13] = [
     b"trusted.overlay.origin",
     b"trusted.overlay.impure",
     b"trusted.overlay.nlink",
@@ -31,11 +31,11 @@ const LOCAL: [&[u8]; 13] = [
 ];
 
 /// Maximum size of an attribute value, and of the list of attribute names (xattr(7)).
-const LONGEST: usize = 1 << 16;
+const XATTR_BYTES_MAX: usize = 1 << 16;
 
 /// Maximum total size of an entry's attributes. They must fit in one record with the rest of the entry's
 /// metadata.
-const MOST: usize = frame::LONGEST / 2;
+const TOTAL_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX / 2;
 
 /// Reads an entry's attributes except the node-local ones, sorted by name. Returns `None` if they are too
 /// large to send; on tmpfs they can reach hundreds of megabytes.
@@ -45,10 +45,10 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
     let mut value = Vec::new();
     for name in names(&entry)? {
         value.clear();
-        value.reserve(LONGEST);
+        value.reserve(XATTR_BYTES_MAX);
         lgetxattr(&entry, name.as_slice(), spare_capacity(&mut value))?;
         bytes += name.len() + value.len();
-        if bytes > MOST {
+        if bytes > TOTAL_BYTES_MAX {
             return Ok(None);
         }
         found.push(Attribute { name, value: value.clone() });
@@ -72,11 +72,11 @@ pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> 
 }
 
 pub(super) fn is_local(name: &[u8]) -> bool {
-    LOCAL.contains(&name)
+    NODE_LOCAL_XATTRS.contains(&name)
 }
 
 fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
-    let mut list = Vec::with_capacity(LONGEST);
+    let mut list = Vec::with_capacity(XATTR_BYTES_MAX);
     match llistxattr(entry, spare_capacity(&mut list)) {
         Ok(_) => {}
         Err(Errno::NOTSUP) => return Ok(Vec::new()),

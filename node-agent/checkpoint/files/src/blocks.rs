@@ -12,41 +12,42 @@ use twox_hash::XxHash3_64;
 use crate::record::BLOCK_BYTES;
 
 /// Minimum block size. Small enough that one changed database page causes little extra traffic.
-const SHORTEST: u64 = 16 << 10;
+const BLOCK_BYTES_MIN: u64 = 16 << 10;
 
 /// Approximate number of blocks per file. Larger files get larger blocks.
-const BLOCKS: u64 = 16 << 10;
+const BLOCKS_PER_FILE: u64 = 16 << 10;
 
 /// The block checksums of one file. Takes 16 bytes of memory per non-hole block, at most 0.1% of the content
 /// size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Blocks {
+pub(super) struct BlockChecksums {
     /// The block size, a power of two that divides [`BLOCK_BYTES`].
     bytes: u32,
     /// Pairs of block index and checksum, sorted by index.
     sums: Vec<(u64, u64)>,
 }
 
-impl Blocks {
+impl BlockChecksums {
     /// Creates an empty set with a block size suited to a file of `size` bytes. The block size stays fixed
     /// when the file grows.
-    pub(super) fn of_size(size: u64) -> Self {
-        let bytes = (size / BLOCKS).clamp(SHORTEST, BLOCK_BYTES as u64).next_power_of_two();
+    pub(super) fn for_file_size(size: u64) -> Self {
+        let bytes = (size / BLOCKS_PER_FILE).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES as u64).next_power_of_two();
         Self { bytes: u32::try_from(bytes).unwrap_or(u32::MAX), sums: Vec::new() }
     }
 
     /// Creates an empty set with the given block size. Returns `None` if the size is invalid.
-    pub(super) fn of_length(bytes: u32) -> Option<Self> {
-        let valid = bytes.is_power_of_two() && (SHORTEST..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
+    pub(super) fn with_block_size(bytes: u32) -> Option<Self> {
+        let valid =
+            bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
         valid.then(|| Self { bytes, sums: Vec::new() })
     }
 
-    pub(super) fn length(&self) -> u32 {
+    pub(super) fn block_size(&self) -> u32 {
         self.bytes
     }
 
     /// Returns the index of the block that contains `offset`.
-    pub(super) fn number(&self, offset: u64) -> u64 {
+    pub(super) fn index_of(&self, offset: u64) -> u64 {
         offset / u64::from(self.bytes)
     }
 
@@ -74,7 +75,7 @@ impl Blocks {
 
     /// Adds the checksum of a data extent to the block that contains it.
     pub(super) fn add(&mut self, offset: u64, piece: &[u8]) {
-        let number = self.number(offset);
+        let number = self.index_of(offset);
         let sum = self.get(number).unwrap_or(0).wrapping_add(checksum(offset, piece));
         self.set(number, Some(sum));
     }
@@ -119,19 +120,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_files_have_longer_blocks() {
+    fn large_files_have_larger_blocks() {
         let lengths = [0, 100, 256 << 20, (256 << 20) + 16_384, 1 << 30, 1 << 40, u64::MAX];
-        let lengths = lengths.map(|size| Blocks::of_size(size).length() >> 10);
+        let lengths = lengths.map(|size| BlockChecksums::for_file_size(size).block_size() >> 10);
         assert_eq!(lengths, [16, 16, 16, 32, 64, 256, 256]);
         for length in [0, 1, 8 << 10, 48 << 10, 512 << 10] {
-            assert_eq!(Blocks::of_length(length), None);
+            assert_eq!(BlockChecksums::with_block_size(length), None);
         }
     }
 
     #[test]
-    fn holes_are_told_from_zeros_and_places_from_each_other() {
+    fn checksums_distinguish_holes_zeros_and_offsets() {
         let of = |pieces: &[(u64, &[u8])]| {
-            let mut blocks = Blocks::of_size(0);
+            let mut blocks = BlockChecksums::for_file_size(0);
             pieces.iter().for_each(|(offset, piece)| blocks.add(*offset, piece));
             blocks
         };
@@ -143,8 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cleared_is_named() {
-        let mut blocks = Blocks::of_size(0);
+    fn clear_returns_removed_range() {
+        let mut blocks = BlockChecksums::for_file_size(0);
         [1, 5, 9].into_iter().for_each(|number| blocks.set(number, Some(number)));
         assert_eq!(blocks.clear(2..5), None);
         assert_eq!(blocks.clear(0..6), Some(16_384..6 * 16_384));

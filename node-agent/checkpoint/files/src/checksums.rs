@@ -10,13 +10,13 @@ use std::os::unix::ffi::OsStrExt;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
 
 use crate::record::path_of;
-use crate::root::{Root, joined, names};
+use crate::root::{TreeRoot, joined, names};
 use crate::scan::size;
 use checkpoint_process::checksums::Checksums;
 
 /// Computes the checksums of a tree that isn't being modified. Ownership is omitted, because a checkpoint may
 /// be restored with different UIDs and GIDs.
-pub(super) fn of_tree(root: &Root, prefix: &str) -> io::Result<Checksums> {
+pub(super) fn of_tree(root: &TreeRoot, prefix: &str) -> io::Result<Checksums> {
     let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
     while let Some(parent) = pending.pop() {
         let directory = root.directory(&path_of(&parent))?;
@@ -37,15 +37,15 @@ fn add_entry(directory: &OwnedFd, name: &OsStr, label: &str, sums: &mut Checksum
     let stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let (kind, mode) = (FileType::from_raw_mode(stat.st_mode), stat.st_mode);
     if kind == FileType::RegularFile {
-        sums.describe(label, format!("mode {mode:o} and {} bytes", size(&stat)))?;
+        sums.add_item(label, format!("mode {mode:o} and {} bytes", size(&stat)))?;
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
         let file = File::from(openat(directory, name, flags, Mode::empty())?);
         sums.add_file(label, &file, 0..size(&stat), 0)?;
     } else if kind == FileType::Symlink {
         let target = readlinkat(directory, name, Vec::new())?;
-        sums.describe(label, format!("a link to {}", target.as_bytes().escape_ascii()))?;
+        sums.add_item(label, format!("a link to {}", target.as_bytes().escape_ascii()))?;
     } else {
-        sums.describe(label, format!("mode {mode:o}"))?;
+        sums.add_item(label, format!("mode {mode:o}"))?;
     }
     Ok(kind)
 }

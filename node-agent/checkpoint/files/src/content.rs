@@ -7,19 +7,19 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, pread};
 
-use crate::blocks::{Blocks, checksum};
+use crate::blocks::{BlockChecksums, checksum};
 use crate::frame::FrameError;
-use crate::record::{BLOCK_BYTES, Block, Hole, Record};
+use crate::record::{BLOCK_BYTES, Block, Hole, TreeRecord};
 
 /// Bytes per read. A multiple of every block size, so that no block spans two reads.
-const WINDOW: u64 = BLOCK_BYTES as u64;
+const WINDOW_BYTES: u64 = BLOCK_BYTES as u64;
 
 /// Whether a file was compared completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
-    Whole,
+pub(super) enum CompareOutcome {
+    Complete,
     /// The file shrank or the round ran out of time. The target's copy of the remainder is unchanged.
-    Cut {
+    Partial {
         /// Size of the uncompared remainder.
         left_bytes: u64,
     },
@@ -44,54 +44,54 @@ impl From<FrameError> for ContentError {
 }
 
 /// Callback that receives the records for one file.
-pub(super) type Emit<'a> = dyn FnMut(&Record<'_>) -> Result<(), FrameError> + 'a;
+pub(super) type Emit<'a> = dyn FnMut(&TreeRecord<'_>) -> Result<(), FrameError> + 'a;
 
 /// Compares one file with the checksums of the target's copy.
-pub(super) struct Content<'a> {
+pub(super) struct FileDiff<'a> {
     pub(super) file: &'a OwnedFd,
     pub(super) size: u64,
     /// Checksums of the target's copy, updated as blocks are sent.
-    pub(super) blocks: &'a mut Blocks,
+    pub(super) blocks: &'a mut BlockChecksums,
     /// Read buffer for one window.
     pub(super) buffer: &'a mut Vec<u8>,
     /// Called before each window. Returning false stops the comparison.
-    pub(super) goes_on: &'a dyn Fn() -> bool,
+    pub(super) should_continue: &'a dyn Fn() -> bool,
 }
 
-impl Content<'_> {
+impl FileDiff<'_> {
     /// Emits the file's changed blocks and holes.
-    pub(super) fn send(&mut self, emit: &mut Emit<'_>) -> Result<Ending, ContentError> {
+    pub(super) fn send(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {
         self.blocks.truncate(self.size);
         let ending = self.compare(emit);
-        if matches!(ending, Ok(Ending::Cut { .. }) | Err(ContentError::Read(_))) {
+        if matches!(ending, Ok(CompareOutcome::Partial { .. }) | Err(ContentError::Read(_))) {
             // After a truncation, the target's last block may no longer match its checksum, so turn it into a
             // hole.
-            let last = self.size - self.size % u64::from(self.blocks.length());
-            self.vacate(last..self.size, emit)?;
+            let last = self.size - self.size % u64::from(self.blocks.block_size());
+            self.emit_hole(last..self.size, emit)?;
         }
         ending
     }
 
-    fn compare(&mut self, emit: &mut Emit<'_>) -> Result<Ending, ContentError> {
+    fn compare(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {
         let mut at = 0;
         while at < self.size {
-            if !(self.goes_on)() {
-                return Ok(Ending::Cut { left_bytes: self.size - at });
+            if !(self.should_continue)() {
+                return Ok(CompareOutcome::Partial { left_bytes: self.size - at });
             }
             let data = self.next_data(at)?;
-            let window = if data == self.size { data } else { data - data % WINDOW };
-            self.vacate(at..window, emit)?;
+            let window = if data == self.size { data } else { data - data % WINDOW_BYTES };
+            self.emit_hole(at..window, emit)?;
             if window == self.size {
                 break;
             }
-            let end = self.size.min(window + WINDOW);
+            let end = self.size.min(window + WINDOW_BYTES);
             let Some(pieces) = self.read(window..end, data)? else {
-                return Ok(Ending::Cut { left_bytes: self.size - window });
+                return Ok(CompareOutcome::Partial { left_bytes: self.size - window });
             };
-            self.window(window..end, &pieces, emit)?;
+            self.send_window(window..end, &pieces, emit)?;
             at = end;
         }
-        Ok(Ending::Whole)
+        Ok(CompareOutcome::Complete)
     }
 
     /// Returns the offset of the first data at or after `at`, or the file size if there is none.
@@ -104,12 +104,12 @@ impl Content<'_> {
     }
 
     /// Emits a hole for the blocks in `range` that hold data on the target, and removes their checksums.
-    fn vacate(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
-        let length = u64::from(self.blocks.length());
+    fn emit_hole(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
+        let length = u64::from(self.blocks.block_size());
         let numbers = range.start.div_ceil(length)..range.end.div_ceil(length);
         let Some(held) = self.blocks.clear(numbers) else { return Ok(()) };
         let hole = Hole { offset: held.start, length: held.end.min(self.size) - held.start };
-        emit(&Record::Hole(hole))
+        emit(&TreeRecord::Hole(hole))
     }
 
     /// Reads the data extents of a window into the buffer, starting at offset `data`. Returns `None` if the
@@ -126,8 +126,8 @@ impl Content<'_> {
             };
             let mut at = begin;
             while at < end {
-                let room = index(at - window.start)..index(end - window.start);
-                match pread(self.file, &mut self.buffer[room], at)? {
+                let unfilled = index(at - window.start)..index(end - window.start);
+                match pread(self.file, &mut self.buffer[unfilled], at)? {
                     0 => return Ok(None),
                     got => at += got as u64,
                 }
@@ -139,7 +139,7 @@ impl Content<'_> {
     }
 
     /// Compares the blocks of a window, and sends the changed ones.
-    fn window(
+    fn send_window(
         &mut self,
         window: Range<u64>,
         pieces: &[Range<u64>],
@@ -147,7 +147,7 @@ impl Content<'_> {
     ) -> Result<(), FrameError> {
         let bytes = |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
         let mut runs = Runs::default();
-        for number in self.blocks.number(window.start)..=self.blocks.number(window.end - 1) {
+        for number in self.blocks.index_of(window.start)..=self.blocks.index_of(window.end - 1) {
             let block = clipped(&self.blocks.range(number), &window);
             let pieces = pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
             let pieces: Vec<_> = pieces.collect();
@@ -161,10 +161,10 @@ impl Content<'_> {
         }
         runs.0.iter().try_for_each(|run| match run {
             (Run::Data, range) => {
-                emit(&Record::Block(Block { offset: range.start, data: &self.buffer[bytes(range)] }))
+                emit(&TreeRecord::Block(Block { offset: range.start, data: &self.buffer[bytes(range)] }))
             }
             (Run::Hole, range) => {
-                emit(&Record::Hole(Hole { offset: range.start, length: range.end - range.start }))
+                emit(&TreeRecord::Hole(Hole { offset: range.start, length: range.end - range.start }))
             }
         })
     }
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_that_touch_are_one() {
+    fn adjacent_extents_are_merged() {
         let mut pieces = Vec::new();
         for piece in [0..4096, 4096..4096, 4096..8192, 12_288..16_384] {
             add_piece(&mut pieces, piece);

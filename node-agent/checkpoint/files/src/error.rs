@@ -12,7 +12,7 @@ use thiserror::Error;
 
 /// An error while sending a directory tree.
 #[derive(Debug, Error)]
-pub enum SendError {
+pub enum TreeSendError {
     #[error("failed to {what} {path}")]
     Read {
         /// What was tried.
@@ -28,13 +28,9 @@ pub enum SendError {
     Path(#[from] InvalidPath),
     /// Another file system is mounted inside the tree.
     #[error("cannot transfer {path}: it is on a different file system")]
-    OtherFileSystem {
-        path: PathBuf,
-    },
+    OtherFileSystem { path: PathBuf },
     #[error("extended attributes of {path} exceed the size limit for a transfer")]
-    Attributes {
-        path: PathBuf,
-    },
+    Attributes { path: PathBuf },
     /// A container's tmpfs is no longer at its mount point.
     #[error("no tmpfs is mounted at {path}")]
     NotMounted {
@@ -43,9 +39,7 @@ pub enum SendError {
     },
     /// A file changed during a frozen round.
     #[error("{path} changed while it was being sent")]
-    Changed {
-        path: PathBuf,
-    },
+    Changed { path: PathBuf },
     /// There are too many files, or their paths are too long.
     #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
     TooMany,
@@ -57,12 +51,12 @@ pub enum SendError {
     Send(#[from] FrameError),
     /// An earlier round failed, so the target's state is unknown.
     #[error("file transfer cannot continue because an earlier round failed")]
-    Spent,
+    Poisoned,
 }
 
 /// An error while applying a file transfer round. The partly received tree is unusable and should be removed.
 #[derive(Debug, Error)]
-pub enum ApplyError {
+pub enum TreeApplyError {
     /// The stream failed or is corrupt.
     #[error("failed to receive the directory tree")]
     Receive(#[from] FrameError),
@@ -70,30 +64,20 @@ pub enum ApplyError {
     Decode(#[from] DecodeError),
     /// The records violate the protocol.
     #[error("invalid file transfer stream: {reason}")]
-    Disorder {
-        reason: &'static str,
-    },
+    InvalidStream { reason: &'static str },
     #[error("unsupported file transfer format {found} (this version reads format {FORMAT})")]
-    Format {
-        found: u32,
-    },
+    Format { found: u32 },
     /// A round was skipped or repeated.
     #[error("file transfer out of sequence: received round {found}, expected round {expected}")]
-    Round {
-        found: u32,
-        expected: u32,
-    },
+    Round { found: u32, expected: u32 },
     /// The digests of the source's and the target's tree don't match.
     #[error("received directory tree differs from the source's")]
     Diverged,
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// An entry violates the [`Allowed`] policy.
-    #[error("rejected transferred file {path:?}: it {objection}")]
-    Forbidden {
-        path: PathBuf,
-        objection: String,
-    },
+    /// An entry violates the [`TreePolicy`] policy.
+    #[error("rejected transferred file {path:?}: it {reason}")]
+    Forbidden { path: PathBuf, reason: String },
     #[error("destination directory {path} is not empty")]
     NotEmpty {
         /// The directory.
@@ -102,13 +86,11 @@ pub enum ApplyError {
     /// There are too many files, or their paths are too long.
     #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
     TooMany,
-    #[error("received files exceed the limit of {most_bytes} bytes")]
-    TooMuch {
-        most_bytes: u64,
-    },
+    #[error("received files exceed the limit of {max_bytes} bytes")]
+    TooLarge { max_bytes: u64 },
     /// A file system operation failed on the target.
     #[error("failed to {what} {path}")]
-    Make {
+    Io {
         /// What was tried.
         what: &'static str,
         /// With what.
@@ -118,13 +100,13 @@ pub enum ApplyError {
         cause: Errno,
     },
     #[error("file transfer cannot continue because an earlier round failed")]
-    Spent,
+    Poisoned,
 }
 
-pub(crate) fn disorder<T>(reason: &'static str) -> Result<T, ApplyError> {
-    Err(ApplyError::Disorder { reason })
+pub(crate) fn invalid_stream<T>(reason: &'static str) -> Result<T, TreeApplyError> {
+    Err(TreeApplyError::InvalidStream { reason })
 }
 
-pub(crate) fn failed(what: &'static str, path: &[u8], cause: Errno) -> ApplyError {
-    ApplyError::Make { what, path: path_of(path), cause }
+pub(crate) fn failed(what: &'static str, path: &[u8], cause: Errno) -> TreeApplyError {
+    TreeApplyError::Io { what, path: path_of(path), cause }
 }

@@ -7,11 +7,11 @@ use std::io::{self, Read, Write};
 use ring::digest::{Context, SHA256};
 use thiserror::Error;
 
-use crate::record::Record;
+use crate::record::TreeRecord;
 
 /// Maximum payload size. Data blocks are much smaller, but an entry with many extended attributes may need
 /// this much.
-pub(super) const LONGEST: usize = 4 << 20;
+pub(super) const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 const HEADER_BYTES: usize = 8;
 const DIGEST_BYTES: usize = 32;
@@ -23,13 +23,9 @@ pub enum FrameError {
     Stream(#[from] io::Error),
     /// The stream ended before its final frame.
     #[error("stream truncated after {bytes} bytes")]
-    Truncated {
-        bytes: u64,
-    },
-    #[error("frame of {bytes} bytes exceeds the limit of {LONGEST} bytes")]
-    TooLong {
-        bytes: usize,
-    },
+    Truncated { bytes: u64 },
+    #[error("frame of {bytes} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")]
+    TooLong { bytes: usize },
     /// A frame is corrupt.
     #[error("frame checksum mismatch at stream offset {bytes}")]
     Checksum {
@@ -56,7 +52,7 @@ impl<W: Write> FrameWriter<W> {
     /// Writes one frame whose payload is `head` followed by `data`.
     pub(super) fn write(&mut self, head: &[u8], data: &[u8]) -> Result<(), FrameError> {
         let bytes = head.len() + data.len();
-        let length = u32::try_from(bytes).ok().filter(|_| (1..=LONGEST).contains(&bytes));
+        let length = u32::try_from(bytes).ok().filter(|_| (1..=PAYLOAD_BYTES_MAX).contains(&bytes));
         let mut crc = crc32fast::Hasher::new();
         crc.update(head);
         crc.update(data);
@@ -68,7 +64,7 @@ impl<W: Write> FrameWriter<W> {
     }
 
     /// Encodes a record and writes it as one frame.
-    pub(super) fn record(&mut self, record: &Record<'_>) -> Result<(), FrameError> {
+    pub(super) fn record(&mut self, record: &TreeRecord<'_>) -> Result<(), FrameError> {
         let (head, data) = record.encode();
         self.write(&head, data)
     }
@@ -112,7 +108,7 @@ impl<R: Read> FrameReader<R> {
             self.check_digest()?;
             return Ok(None);
         }
-        if length > LONGEST {
+        if length > PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLong { bytes: length });
         }
         self.digest.update(&header);
@@ -185,13 +181,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(payloads: Vec<Vec<u8>>) {
+        fn frames_round_trip(payloads: Vec<Vec<u8>>) {
             let payloads: Vec<Vec<u8>> = payloads.into_iter().filter(|payload| !payload.is_empty()).collect();
             prop_assert_eq!(read_all(&stream(&payloads)).unwrap(), payloads);
         }
 
         #[test]
-        fn every_changed_bit_is_noticed(payload in prop::collection::vec(any::<u8>(), 1..99), at: prop::sample::Index, bit in 0..8_u32) {
+        fn detects_any_bit_flip(payload in prop::collection::vec(any::<u8>(), 1..99), at: prop::sample::Index, bit in 0..8_u32) {
             let mut stream = stream(&[payload.clone(), payload]);
             let at = at.index(stream.len());
             stream[at] ^= 1_u8 << bit;
@@ -201,7 +197,7 @@ mod tests {
         }
 
         #[test]
-        fn every_cut_is_noticed(payload in prop::collection::vec(any::<u8>(), 1..99), at: prop::sample::Index) {
+        fn detects_any_truncation(payload in prop::collection::vec(any::<u8>(), 1..99), at: prop::sample::Index) {
             let stream = stream(&[payload]);
             let cut = &stream[..at.index(stream.len())];
             let truncated = matches!(read_all(cut), Err(FrameError::Truncated { .. }));
@@ -210,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_repeated_and_reordered_frames_are_noticed() {
+    fn detects_missing_duplicated_and_reordered_frames() {
         let good = stream(&[b"one".to_vec(), b"two".to_vec()]);
         let (one, two, end) = (&good[..11], &good[11..22], &good[22..]);
         for bad in [[one, end, &[]], [two, one, end], [one, one, end]] {
@@ -219,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_giant_frame_is_refused_before_memory_is_taken() {
+    fn rejects_oversized_frame_before_allocating() {
         assert!(matches!(read_all(&[0xff; 64]), Err(FrameError::TooLong { .. })));
     }
 }

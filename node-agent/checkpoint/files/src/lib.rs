@@ -16,16 +16,16 @@
 //! frames. The checksums protect against corruption; the underlying mutual TLS protects against attackers.
 
 mod allowed;
-mod arrival;
+mod apply;
 mod attributes;
 mod blocks;
 mod checksums;
 mod content;
+mod create;
 mod error;
 mod frame;
 #[cfg(test)]
 mod hostile;
-mod make;
 mod mapped;
 mod record;
 mod root;
@@ -37,17 +37,17 @@ mod tree;
 
 use std::time::Duration;
 
-pub use allowed::{Allowed, Purpose};
-pub use error::ApplyError;
-pub use error::SendError;
+pub use allowed::{TreePolicy, TreePurpose};
+pub use error::TreeApplyError;
+pub use error::TreeSendError;
 pub use frame::FrameError;
 pub use record::{DecodeError, InvalidPath};
-pub use source::{Source, State};
-pub use target::{Target, sync};
+pub use source::{TreeSender, TreeState};
+pub use target::{TreeReceiver, sync};
 
 /// Statistics of one file transfer round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct FileRoundStats {
     /// Number of files, directories and other entries that were created or updated.
     pub entries: u64,
     /// Bytes of file content, excluding holes.
@@ -60,7 +60,7 @@ pub struct Summary {
 
 /// The cost of reading file content to detect changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Reading {
+pub struct FileReadStats {
     /// Bytes of content examined, including holes.
     pub bytes: u64,
     /// Time spent reading and comparing, excluding time spent sending.
@@ -69,7 +69,7 @@ pub struct Reading {
 
 /// An estimate of what the next file transfer round would send.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingFileChanges {
     /// Number of entries to create, update or remove.
     pub entries: u64,
     /// Bytes of content that would be read to detect changes.

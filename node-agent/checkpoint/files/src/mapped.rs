@@ -19,12 +19,12 @@ use rustix::io::Errno;
 
 /// Magic number of the kernel's internal file system for io_setup(2) rings. A ring looks like a deleted file
 /// that still has another link.
-const AIO_RINGS: FsWord = 0xa10a_10a1;
+const AIO_RING_MAGIC: FsWord = 0xa10a_10a1;
 
 /// The files of a tree that may be mapped with `MAP_SHARED` by a set of processes. May include false
 /// positives.
 #[derive(Debug, Default)]
-pub(super) struct Mapped {
+pub(super) struct MappedFiles {
     inodes: BTreeSet<u64>,
     /// Base names of the mapped files on other devices. A base name is independent of the mount point.
     names: BTreeSet<Vec<u8>>,
@@ -36,14 +36,14 @@ pub(super) struct Mapped {
 struct MappedFile {
     device: u64,
     inode: u64,
-    identity: Identity,
+    identity: MappedIdentity,
 }
 
 /// How to identify a file that is mapped through a different file system than the tree's, such as a
 /// container's overlay. An overlay reports its own device, and the lower file's inode number for a copied-up
 /// file.
 #[derive(Debug, PartialEq, Eq)]
-enum Identity {
+enum MappedIdentity {
     /// The file's base name.
     Name(Vec<u8>),
     /// The file is deleted and has no remaining links.
@@ -52,12 +52,12 @@ enum Identity {
     Renamed,
 }
 
-impl Mapped {
+impl MappedFiles {
     /// Finds the files that the processes `tasks` currently map from a tree on `device`. Processes that have
     /// exited are ignored.
-    pub(super) fn by(tasks: &[i32], device: u64) -> io::Result<Self> {
+    pub(super) fn of_processes(pids: &[i32], device: u64) -> io::Result<Self> {
         let mut mapped = Self::default();
-        for task in tasks {
+        for task in pids {
             match mapped.add_process(*task, device) {
                 Err(cause) if !is_gone(&cause) => return Err(cause),
                 Ok(()) | Err(_) => {}
@@ -66,9 +66,9 @@ impl Mapped {
         Ok(mapped)
     }
 
-    fn add_process(&mut self, task: i32, device: u64) -> io::Result<()> {
-        for line in BufReader::new(File::open(format!("/proc/{task}/maps"))?).split(b'\n') {
-            if let Some(file) = mapped(&line?, task) {
+    fn add_process(&mut self, pid: i32, device: u64) -> io::Result<()> {
+        for line in BufReader::new(File::open(format!("/proc/{pid}/maps"))?).split(b'\n') {
+            if let Some(file) = parse_shared_mapping(&line?, pid) {
                 self.add(file, device);
             }
         }
@@ -78,12 +78,12 @@ impl Mapped {
     fn add(&mut self, file: MappedFile, device: u64) {
         match file.identity {
             _ if file.device == device => drop(self.inodes.insert(file.inode)),
-            Identity::Name(name) => {
+            MappedIdentity::Name(name) => {
                 self.inodes.insert(file.inode);
                 self.names.insert(name);
             }
-            Identity::Gone => {}
-            Identity::Renamed => self.any = true,
+            MappedIdentity::Gone => {}
+            MappedIdentity::Renamed => self.any = true,
         }
     }
 
@@ -96,7 +96,7 @@ impl Mapped {
 
 /// Parses a line of `/proc/PID/maps` (proc_pid_maps(5)) if it is a shared file mapping. Read-only mappings
 /// count too, because they may have been writable a moment ago.
-fn mapped(line: &[u8], task: i32) -> Option<MappedFile> {
+fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let (range, flags) = (text(fields.next()?)?, fields.next()?);
     if flags.get(3) != Some(&b's') {
@@ -108,22 +108,22 @@ fn mapped(line: &[u8], task: i32) -> Option<MappedFile> {
     let device = makedev(number(major)?, number(minor)?);
     let path = fields.next().unwrap_or_default().trim_ascii_start();
     let identity = if path.ends_with(b" (deleted)") {
-        nameless(range, task)
+        identify_deleted(range, pid)
     } else {
-        Identity::Name(unescaped(path.rsplit(|byte| *byte == b'/').next()?))
+        MappedIdentity::Name(unescaped(path.rsplit(|byte| *byte == b'/').next()?))
     };
     Some(MappedFile { device, inode: inode.parse().ok()?, identity })
 }
 
 /// Checks whether a deleted mapped file has another link (proc_pid_map_files(5)). Assumes that it does if the
 /// check fails.
-fn nameless(range: &str, task: i32) -> Identity {
+fn identify_deleted(range: &str, pid: i32) -> MappedIdentity {
     let range: Vec<_> = range.split('-').map(|address| address.trim_start_matches('0')).collect();
-    let path = format!("/proc/{task}/map_files/{}", range.join("-"));
+    let path = format!("/proc/{pid}/map_files/{}", range.join("-"));
     match stat(&path) {
-        Ok(_) if statfs(&path).is_ok_and(|system| system.f_type == AIO_RINGS) => Identity::Gone,
-        Ok(stat) if stat.st_nlink == 0 => Identity::Gone,
-        Ok(_) | Err(_) => Identity::Renamed,
+        Ok(_) if statfs(&path).is_ok_and(|system| system.f_type == AIO_RING_MAGIC) => MappedIdentity::Gone,
+        Ok(stat) if stat.st_nlink == 0 => MappedIdentity::Gone,
+        Ok(_) | Err(_) => MappedIdentity::Renamed,
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ring_of_aio_makes_no_file_count_as_changed() {
+    fn aio_ring_does_not_mark_files_as_mapped() {
         let script = format!(
             "$ring = pack 'Q', 0; syscall({}, 8, $ring) and die; $| = 1; print 1; <STDIN>",
             libc::SYS_io_setup
@@ -171,7 +171,7 @@ mod tests {
             .spawn()
             .unwrap();
         perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        let mapped = Mapped::by(&[perl.id().cast_signed()], 0).unwrap();
+        let mapped = MappedFiles::of_processes(&[perl.id().cast_signed()], 0).unwrap();
         perl.wait().unwrap();
         assert!(!mapped.any);
     }

@@ -23,13 +23,13 @@ pub(super) const FORMAT: u32 = 2;
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
 
 /// Maximum path length (`PATH_MAX` without the trailing NUL).
-const LONGEST_PATH: usize = 4095;
-const LONGEST_NAME: usize = 255;
+const PATH_BYTES_MAX: usize = 4095;
+const NAME_BYTES_MAX: usize = 255;
 
 /// The payload of one frame: a tag byte, then a protobuf message. A `Block` instead has an offset and raw
 /// data, so that the bulk of the stream is never copied.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Record<'a> {
+pub(super) enum TreeRecord<'a> {
     Start(Start),
     Remove(Remove),
     Entry(Entry),
@@ -52,7 +52,7 @@ const REMOVE: u8 = 4;
 const HOLE: u8 = 5;
 const END: u8 = 6;
 
-impl<'a> Record<'a> {
+impl<'a> TreeRecord<'a> {
     /// Encodes the record as a header and a borrowed data slice. Only a `Block` has data.
     pub(super) fn encode(&self) -> (Vec<u8>, &'a [u8]) {
         match self {
@@ -136,7 +136,7 @@ pub(super) struct End {
 /// The file type of an [`Entry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
-pub(super) enum Kind {
+pub(super) enum EntryKind {
     Unknown = 0,
     Directory = 1,
     File = 2,
@@ -203,16 +203,16 @@ pub struct InvalidPath {
 }
 
 /// Validates that a relative path stays inside the tree, and splits it into parent directory and base name.
-pub(super) fn checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
+pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
     let refuse = |reason| Err(InvalidPath { path: PathBuf::from(OsStr::from_bytes(path)), reason });
-    if path.len() > LONGEST_PATH {
+    if path.len() > PATH_BYTES_MAX {
         return refuse("is too long");
     }
     for name in path.split(|byte| *byte == b'/') {
         match name {
             b"" => return refuse("is absolute or has an empty component"),
             b"." | b".." => return refuse("has a \".\" or \"..\" component"),
-            name if name.len() > LONGEST_NAME => return refuse("has a component that is too long"),
+            name if name.len() > NAME_BYTES_MAX => return refuse("has a component that is too long"),
             name if name.contains(&0) => return refuse("contains a NUL byte"),
             _ => {}
         }
@@ -234,7 +234,7 @@ mod tests {
 
     #[track_caller]
     fn check(path: &str, parts: Option<(&str, &str)>) {
-        let found = checked(path.as_bytes()).ok();
+        let found = split_checked(path.as_bytes()).ok();
         assert_eq!(
             found,
             parts.map(|(directory, name)| (Path::new(directory), OsStr::new(name))),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_paths_that_stay_inside_are_taken() {
+    fn accepts_only_paths_inside_the_tree() {
         check("a", Some(("", "a")));
         check("a/b/c", Some(("a/b", "c")));
         check("...", Some(("", "...")));

@@ -14,11 +14,11 @@ use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
 /// `openat2` flags that stay beneath the directory and follow no symlinks.
-const INSIDE: ResolveFlags =
+const RESOLVE_BENEATH: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 /// `openat2` flags for absolute paths, which treat the directory as `/` and follow no symlinks.
-const WITHIN: ResolveFlags =
+const RESOLVE_IN_ROOT: ResolveFlags =
     ResolveFlags::IN_ROOT.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 /// `TMPFS_MAGIC` (statfs(2)).
@@ -26,7 +26,7 @@ const TMPFS: u64 = 0x0102_1994;
 
 /// The open root directory of a tree. Path lookups can't escape it.
 #[derive(Debug)]
-pub(super) struct Root {
+pub(super) struct TreeRoot {
     fd: OwnedFd,
     /// The file system's device number.
     pub(super) device: u64,
@@ -34,7 +34,7 @@ pub(super) struct Root {
     pub(super) tmpfs: bool,
 }
 
-impl Root {
+impl TreeRoot {
     pub(super) fn open(path: &Path) -> Result<Self, Errno> {
         Self::of(open(path, directory(), Mode::empty())?)
     }
@@ -42,15 +42,15 @@ impl Root {
     /// Opens the tmpfs mounted at `path` in a container, if there is one. The container's processes can
     /// change their root (`container`) or plant symlinks at any time, so no symlink is followed and the
     /// result must be the root of a mount.
-    pub(super) fn mounted(container: &Path, path: &Path) -> Result<Option<Self>, Errno> {
+    pub(super) fn open_tmpfs(container: &Path, path: &Path) -> Result<Option<Self>, Errno> {
         let namespace = container.with_file_name("ns/mnt");
         let container = open(container, directory(), Mode::empty())?;
-        let fd = openat2(&container, path, directory(), Mode::empty(), WITHIN)?;
+        let fd = openat2(&container, path, directory(), Mode::empty(), RESOLVE_IN_ROOT)?;
         let is_mount = statx(&fd, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?
             .stx_attributes
             .contains(StatxAttributes::MOUNT_ROOT);
         // If the mount can't be cloned, a scan rejects the tree when it finds a submount.
-        let fd = uncovered(&fd, &namespace).unwrap_or(fd);
+        let fd = clone_without_submounts(&fd, &namespace).unwrap_or(fd);
         Ok(Some(Self::of(fd)?).filter(|root| is_mount && root.tmpfs))
     }
 
@@ -71,19 +71,19 @@ impl Root {
     /// Opens a directory in the tree. An empty path opens the root.
     pub(super) fn directory(&self, path: &Path) -> Result<OwnedFd, Errno> {
         let here = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-        openat2(&self.fd, here, directory(), Mode::empty(), INSIDE)
+        openat2(&self.fd, here, directory(), Mode::empty(), RESOLVE_BENEATH)
     }
 }
 
 /// Opens a non-recursive clone of a mount, which omits submounts such as secrets in `/run` and exposes the
 /// mount points that the target needs. Only a thread in the mount's namespace may clone it (open_tree(2)).
-fn uncovered(mount: &OwnedFd, namespace: &Path) -> Option<OwnedFd> {
+fn clone_without_submounts(mount: &OwnedFd, namespace: &Path) -> Option<OwnedFd> {
     let namespace = std::fs::File::open(namespace).ok()?;
     let copy = || {
         unshare(CloneFlags::CLONE_FS).and_then(|()| setns(namespace, CloneFlags::CLONE_NEWNS)).ok()?;
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-        openat2(open_tree(mount, "", flags).ok()?, ".", directory(), Mode::empty(), INSIDE).ok()
+        openat2(open_tree(mount, "", flags).ok()?, ".", directory(), Mode::empty(), RESOLVE_BENEATH).ok()
     };
     std::thread::scope(|scope| scope.spawn(copy).join().ok()?)
 }

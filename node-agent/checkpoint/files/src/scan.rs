@@ -1,6 +1,6 @@
 //! Scans a tree's metadata, without reading file content, to plan what the next round must send.
 
-use crate::record::{Kind, checked, path_of};
+use crate::record::{EntryKind, path_of, split_checked};
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -10,40 +10,39 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Stat, statat};
 use rustix::io::Errno;
 
-use crate::error::SendError;
-use crate::mapped::Mapped;
-use crate::root::{Root, joined, names, parent};
-use crate::tree::{Load, NodeId, Tree};
+use crate::error::TreeSendError;
+use crate::mapped::MappedFiles;
+use crate::root::{TreeRoot, joined, names, parent};
+use crate::tree::{NodeId, PathUsage, TreeModel};
 
 /// The `stat` fields of a file when it was last sent, used to detect changes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stamp {
+pub(super) struct FileStamp {
     pub(super) inode: u64,
-    changed: (i64, u64),
-    modified: (i64, u64),
+    ctime: (i64, u64),
+    mtime: (i64, u64),
     size: u64,
     /// Whether the file's next change is guaranteed to update its timestamps.
     pub(super) settled: bool,
     /// The round in which the file was last sent.
     pub(super) round: u32,
     /// Bytes sent in the file's last incremental update. `None` if it has only been sent in full.
-    pub(super) again_bytes: Option<u64>,
+    pub(super) resent_bytes: Option<u64>,
     /// Bytes of content that weren't compared because the comparison stopped early.
     pub(super) left_bytes: u64,
 }
 
-impl Stamp {
+impl FileStamp {
     pub(super) fn of(stat: &Stat, settled: bool, round: u32) -> Self {
         let (inode, size) = (stat.st_ino, size(stat));
-        let (changed, modified) = (changed(stat), (stat.st_mtime, unsigned(stat.st_mtime_nsec)));
-        Self { inode, changed, modified, size, settled, round, again_bytes: None, left_bytes: 0 }
+        let (ctime, mtime) = (ctime_of(stat), (stat.st_mtime, unsigned(stat.st_mtime_nsec)));
+        Self { inode, ctime, mtime, size, settled, round, resent_bytes: None, left_bytes: 0 }
     }
 
     /// Whether `stat` has the same inode, timestamps and size as this stamp.
-    pub(super) fn fits(&self, stat: &Stat) -> bool {
+    pub(super) fn matches(&self, stat: &Stat) -> bool {
         let now = Self::of(stat, true, 0);
-        (self.inode, self.changed, self.modified, self.size)
-            == (now.inode, now.changed, now.modified, now.size)
+        (self.inode, self.ctime, self.mtime, self.size) == (now.inode, now.ctime, now.mtime, now.size)
     }
 }
 
@@ -52,7 +51,7 @@ pub(super) fn size(stat: &Stat) -> u64 {
 }
 
 /// Returns the ctime as seconds and nanoseconds.
-pub(super) fn changed(stat: &Stat) -> (i64, u64) {
+pub(super) fn ctime_of(stat: &Stat) -> (i64, u64) {
     (stat.st_ctime, unsigned(stat.st_ctime_nsec))
 }
 
@@ -63,7 +62,7 @@ pub(super) fn unsigned(nanoseconds: impl TryInto<u64>) -> u64 {
 
 /// Which files a scan treats as changed even if their `stat` is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Suspect {
+pub(super) enum Recheck {
     /// No files: the container has been frozen since the last round.
     Nothing,
     /// Files whose timestamps aren't reliable: recently changed, mapped shared, or only partly sent.
@@ -74,13 +73,13 @@ pub(super) enum Suspect {
 
 /// The changes that a file transfer round must send.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct RoundPlan {
     /// Paths to remove. Children sort after their directories.
     pub(super) remove: BTreeSet<Vec<u8>>,
     /// Paths to create or update. Directories sort before their children.
     pub(super) send: BTreeSet<Vec<u8>>,
     /// For each hard-linked inode, a path on the target that further links can refer to.
-    pub(super) leaders: HashMap<u64, (NodeId, Vec<u8>)>,
+    pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
     /// Bytes of file content to read.
     pub(super) read_bytes: u64,
     /// Estimated bytes of changed content.
@@ -88,19 +87,19 @@ pub(super) struct Plan {
 }
 
 /// One metadata scan of a directory tree.
-pub(super) struct Scan<'a> {
-    pub(super) root: &'a Root,
-    pub(super) tree: &'a mut Tree,
-    pub(super) stamps: &'a HashMap<NodeId, Stamp>,
-    pub(super) suspect: Suspect,
-    pub(super) mapped: &'a Mapped,
+pub(super) struct TreeScan<'a> {
+    pub(super) root: &'a TreeRoot,
+    pub(super) tree: &'a mut TreeModel,
+    pub(super) stamps: &'a HashMap<NodeId, FileStamp>,
+    pub(super) suspect: Recheck,
+    pub(super) mapped: &'a MappedFiles,
     /// Whether the tree may change during the scan. If so, entries that vanish are skipped.
     pub(super) live: bool,
     /// Sequence number of this scan, used to mark the paths that it sees.
-    pub(super) when: u32,
-    pub(super) plan: Plan,
+    pub(super) generation: u32,
+    pub(super) plan: RoundPlan,
     /// Count and total length of the paths seen, which bounds the size of both the tree and the plan.
-    pub(super) seen: Load,
+    pub(super) seen: PathUsage,
 }
 
 enum Finding {
@@ -111,35 +110,35 @@ enum Finding {
     Replaced,
 }
 
-impl Scan<'_> {
-    pub(super) fn run(mut self) -> Result<Plan, SendError> {
-        let stat = self.root.stat().map_err(|cause| read("stat", b"", cause))?;
+impl TreeScan<'_> {
+    pub(super) fn run(mut self) -> Result<RoundPlan, TreeSendError> {
+        let stat = self.root.stat().map_err(|cause| read_error("stat", b"", cause))?;
         self.entry(Vec::new(), &stat);
         let mut pending = vec![Vec::new()];
         while let Some(path) = pending.pop() {
             match self.directory(&path) {
                 Ok(children) => pending.extend(children),
-                Err(SendError::Read { .. }) if self.live && !path.is_empty() => {}
+                Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => {}
                 Err(error) => return Err(error),
             }
         }
-        self.plan.remove.extend(self.tree.unseen(self.when).cloned());
+        self.plan.remove.extend(self.tree.unseen(self.generation).cloned());
         self.touch_directories();
         Ok(self.plan)
     }
 
     /// Scans the entries of a directory, and returns its subdirectories.
-    fn directory(&mut self, path: &[u8]) -> Result<Vec<Vec<u8>>, SendError> {
-        let failed = |cause| read("open directory", path, cause);
+    fn directory(&mut self, path: &[u8]) -> Result<Vec<Vec<u8>>, TreeSendError> {
+        let failed = |cause| read_error("open directory", path, cause);
         let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
         let mut children = Vec::new();
         for name in names(&directory).map_err(failed)? {
             let name = name.map_err(failed)?;
             let name = OsStr::from_bytes(name.as_bytes());
             let path = joined(path, name);
-            let Some(stat) = self.look(&directory, name, &path)? else { continue };
-            if !self.seen.has_room(&path) {
-                return Err(SendError::TooMany);
+            let Some(stat) = self.stat_entry(&directory, name, &path)? else { continue };
+            if !self.seen.has_capacity(&path) {
+                return Err(TreeSendError::TooMany);
             }
             self.seen.add(&path);
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
@@ -150,26 +149,31 @@ impl Scan<'_> {
         Ok(children)
     }
 
-    fn look(&self, directory: &OwnedFd, name: &OsStr, path: &[u8]) -> Result<Option<Stat>, SendError> {
-        checked(path)?;
+    fn stat_entry(
+        &self,
+        directory: &OwnedFd,
+        name: &OsStr,
+        path: &[u8],
+    ) -> Result<Option<Stat>, TreeSendError> {
+        split_checked(path)?;
         match statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) if stat.st_dev != self.root.device => {
-                Err(SendError::OtherFileSystem { path: path_of(path) })
+                Err(TreeSendError::OtherFileSystem { path: path_of(path) })
             }
             Ok(stat) => Ok(Some(stat)),
             Err(Errno::NOENT) if self.live => Ok(None),
-            Err(cause) => Err(read("stat", path, cause)),
+            Err(cause) => Err(read_error("stat", path, cause)),
         }
     }
 
     fn entry(&mut self, path: Vec<u8>, stat: &Stat) {
-        self.tree.see(&path, self.when);
+        self.tree.mark_seen(&path, self.generation);
         match self.find(&path, stat) {
             Finding::Same => return,
             Finding::Changed => {}
-            Finding::New => self.weigh(stat, None),
+            Finding::New => self.add_estimate(stat, None),
             Finding::Replaced => {
-                self.weigh(stat, None);
+                self.add_estimate(stat, None);
                 self.plan.remove.insert(path.clone());
             }
         }
@@ -183,26 +187,26 @@ impl Scan<'_> {
         if kind != node.kind {
             return Finding::Replaced;
         }
-        if kind != Kind::Directory {
-            let leaders = &mut self.plan.leaders;
-            let several = stat.st_nlink > 1;
+        if kind != EntryKind::Directory {
+            let leaders = &mut self.plan.link_targets;
+            let is_hard_linked = stat.st_nlink > 1;
             if stamp.inode != stat.st_ino
-                || several && leaders.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0 != id
+                || is_hard_linked && leaders.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0 != id
             {
                 return Finding::Replaced;
             }
         }
-        let fits = stamp.fits(stat);
+        let fits = stamp.matches(stat);
         let suspect = match self.suspect {
-            Suspect::Nothing => false,
-            Suspect::Unsettled => !stamp.settled || self.is_mapped(path, stat),
-            Suspect::Files => !stamp.settled || kind == Kind::File,
+            Recheck::Nothing => false,
+            Recheck::Unsettled => !stamp.settled || self.is_mapped(path, stat),
+            Recheck::Files => !stamp.settled || kind == EntryKind::File,
         };
         if fits && !suspect {
             return Finding::Same;
         }
-        let again = if fits { 0 } else { stamp.again_bytes.unwrap_or(u64::MAX) };
-        self.weigh(stat, Some(again.saturating_add(stamp.left_bytes)));
+        let again = if fits { 0 } else { stamp.resent_bytes.unwrap_or(u64::MAX) };
+        self.add_estimate(stat, Some(again.saturating_add(stamp.left_bytes)));
         Finding::Changed
     }
 
@@ -212,7 +216,7 @@ impl Scan<'_> {
 
     /// Adds a file to the plan's size estimates. `expected` is the number of bytes that may have changed, or
     /// `None` for all.
-    fn weigh(&mut self, stat: &Stat, expected: Option<u64>) {
+    fn add_estimate(&mut self, stat: &Stat, expected: Option<u64>) {
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let size = size(stat);
             // A sparse file can be huge, so saturate.
@@ -234,19 +238,19 @@ impl Scan<'_> {
     }
 }
 
-pub(super) fn kind_of(found: FileType) -> Kind {
+pub(super) fn kind_of(found: FileType) -> EntryKind {
     match found {
-        FileType::Directory => Kind::Directory,
-        FileType::RegularFile => Kind::File,
-        FileType::Symlink => Kind::Symlink,
-        FileType::CharacterDevice => Kind::CharacterDevice,
-        FileType::BlockDevice => Kind::BlockDevice,
-        FileType::Fifo => Kind::Fifo,
-        FileType::Socket => Kind::Socket,
-        FileType::Unknown => Kind::Unknown,
+        FileType::Directory => EntryKind::Directory,
+        FileType::RegularFile => EntryKind::File,
+        FileType::Symlink => EntryKind::Symlink,
+        FileType::CharacterDevice => EntryKind::CharacterDevice,
+        FileType::BlockDevice => EntryKind::BlockDevice,
+        FileType::Fifo => EntryKind::Fifo,
+        FileType::Socket => EntryKind::Socket,
+        FileType::Unknown => EntryKind::Unknown,
     }
 }
 
-pub(super) fn read(what: &'static str, path: &[u8], cause: Errno) -> SendError {
-    SendError::Read { what, path: path_of(path), cause }
+pub(super) fn read_error(what: &'static str, path: &[u8], cause: Errno) -> TreeSendError {
+    TreeSendError::Read { what, path: path_of(path), cause }
 }

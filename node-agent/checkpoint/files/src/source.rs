@@ -9,7 +9,7 @@
 //! shrunken files are sent partially, torn reads are sent as they are, and the next round detects all of
 //! these as changed. This relies on changes updating a file's timestamps. In three cases a file is
 //! *unsettled*, and is reread regardless of its timestamps:
-//! - it changed within [`MARGIN_SECONDS`] before the round started: a clock tick may be 10 ms, and a write
+//! - it changed within [`SETTLE_SECONDS`] before the round started: a clock tick may be 10 ms, and a write
 //!   sets the timestamps before it copies its data;
 //! - it is mapped with `MAP_SHARED` (see [`super::mapped`]);
 //! - it was sent only partially.
@@ -17,7 +17,7 @@
 //! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change the tree:
 //! it creates links to deleted files that are still open (`link_remap`), which updates timestamps as usual.
 
-use crate::error::SendError;
+use crate::error::TreeSendError;
 use std::collections::HashMap;
 use std::io;
 use std::io::Write;
@@ -26,20 +26,20 @@ use std::path::Path;
 use nix::time::{ClockId, clock_gettime};
 
 use crate::frame::FrameWriter;
-use crate::mapped::Mapped;
-use crate::record::{End, FORMAT, Record, Start};
-use crate::root::Root;
-use crate::round::Round;
-use crate::scan::{Plan, Scan, Stamp, Suspect};
-use crate::tree::{Load, NodeId, Tree};
-use crate::{Pending, Reading, Summary};
+use crate::mapped::MappedFiles;
+use crate::record::{End, FORMAT, Start, TreeRecord};
+use crate::root::TreeRoot;
+use crate::round::RoundSender;
+use crate::scan::{FileStamp, Recheck, RoundPlan, TreeScan};
+use crate::tree::{NodeId, PathUsage, TreeModel};
+use crate::{FileReadStats, FileRoundStats, PendingFileChanges};
 
 /// How long after a change a file's timestamps become reliable for change detection.
-const MARGIN_SECONDS: i64 = 1;
+const SETTLE_SECONDS: i64 = 1;
 
 /// Whether the container can still write to a tree during a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum TreeState {
     /// The container is running and may write.
     Live,
     /// The container is frozen for good. If it is thawed, start a new transfer.
@@ -49,44 +49,44 @@ pub enum State {
 /// Sends a directory tree in incremental rounds. Tracking the target's state takes about 300 bytes per file,
 /// plus 0.1% of the content size.
 #[derive(Debug)]
-pub struct Source {
-    root: Root,
-    tree: Tree,
-    stamps: HashMap<NodeId, Stamp>,
+pub struct TreeSender {
+    root: TreeRoot,
+    tree: TreeModel,
+    stamps: HashMap<NodeId, FileStamp>,
     /// Number of scans so far.
-    looks: u32,
+    scans: u32,
     /// Number of completed rounds.
     rounds: u32,
-    state: State,
-    reading: Reading,
-    spent: bool,
+    state: TreeState,
+    reading: FileReadStats,
+    poisoned: bool,
 }
 
-impl Source {
+impl TreeSender {
     /// Opens the directory tree at `path` for a new transfer.
-    pub fn open(path: &Path) -> Result<Self, SendError> {
-        let failed = |cause| SendError::Read { what: "open", path: path.to_owned(), cause };
-        Root::open(path).map_err(failed).map(Self::of)
+    pub fn open(path: &Path) -> Result<Self, TreeSendError> {
+        let failed = |cause| TreeSendError::Read { what: "open", path: path.to_owned(), cause };
+        TreeRoot::open(path).map_err(failed).map(Self::of)
     }
 
     /// Opens the tmpfs mounted at `path` in a container for a new transfer. `container` is the container's
     /// root as seen from the host (`/proc/PID/root`), and is untrusted.
-    pub fn open_tmpfs(container: &Path, path: &Path) -> Result<Self, SendError> {
-        let failed = |cause| SendError::Read { what: "open", path: path.to_owned(), cause };
-        let root = Root::mounted(container, path).map_err(failed)?;
-        root.map(Self::of).ok_or_else(|| SendError::NotMounted { path: path.to_owned() })
+    pub fn open_tmpfs(container: &Path, path: &Path) -> Result<Self, TreeSendError> {
+        let failed = |cause| TreeSendError::Read { what: "open", path: path.to_owned(), cause };
+        let root = TreeRoot::open_tmpfs(container, path).map_err(failed)?;
+        root.map(Self::of).ok_or_else(|| TreeSendError::NotMounted { path: path.to_owned() })
     }
 
-    fn of(root: Root) -> Self {
+    fn of(root: TreeRoot) -> Self {
         Self {
             root,
-            tree: Tree::default(),
+            tree: TreeModel::default(),
             stamps: HashMap::new(),
-            looks: 0,
+            scans: 0,
             rounds: 0,
-            state: State::Live,
-            reading: Reading::default(),
-            spent: false,
+            state: TreeState::Live,
+            reading: FileReadStats::default(),
+            poisoned: false,
         }
     }
 
@@ -96,66 +96,71 @@ impl Source {
     /// # Errors
     /// Fails if the tree can't be read or transferred, if writing to `out` fails, or if the tree changes
     /// during a frozen round. The sender is unusable afterwards.
-    pub fn send(&mut self, out: impl Write, state: State, tasks: &[i32]) -> Result<Summary, SendError> {
-        self.round(out, state, tasks, &|| true)
+    pub fn send(
+        &mut self,
+        out: impl Write,
+        state: TreeState,
+        pids: &[i32],
+    ) -> Result<FileRoundStats, TreeSendError> {
+        self.round(out, state, pids, &|| true)
     }
 
-    /// Sends a live round like [`Source::send`], but stops once `goes_on` returns false, possibly in the
+    /// Sends a live round like [`TreeSender::send`], but stops once `should_continue` returns false, possibly in the
     /// middle of a large file. The remainder is deferred to the next round.
     pub fn send_while(
         &mut self,
         out: impl Write,
-        tasks: &[i32],
-        goes_on: &dyn Fn() -> bool,
-    ) -> Result<Summary, SendError> {
-        self.round(out, State::Live, tasks, goes_on)
+        pids: &[i32],
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<FileRoundStats, TreeSendError> {
+        self.round(out, TreeState::Live, pids, should_continue)
     }
 
     fn round(
         &mut self,
         out: impl Write,
-        state: State,
-        tasks: &[i32],
-        goes_on: &dyn Fn() -> bool,
-    ) -> Result<Summary, SendError> {
-        if std::mem::replace(&mut self.spent, true) {
-            return Err(SendError::Spent);
+        state: TreeState,
+        pids: &[i32],
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<FileRoundStats, TreeSendError> {
+        if std::mem::replace(&mut self.poisoned, true) {
+            return Err(TreeSendError::Poisoned);
         }
-        let settled_before = (now()? - MARGIN_SECONDS, 0);
+        let settled_before = (now()? - SETTLE_SECONDS, 0);
         // List the mappings before any stat, so that writes through later mappings show in the timestamps.
-        let mapped = Mapped::by(tasks, self.root.device).map_err(SendError::Mapped)?;
+        let mapped = MappedFiles::of_processes(pids, self.root.device).map_err(TreeSendError::Mapped)?;
         let plan = self.scan(state, &mapped)?;
         let mut out = FrameWriter::new(out);
         let start = Start { format: FORMAT, round: self.rounds };
-        out.record(&Record::Start(start))?;
-        let mut round = Round {
+        out.record(&TreeRecord::Start(start))?;
+        let mut round = RoundSender {
             root: &self.root,
             tree: &mut self.tree,
             stamps: &mut self.stamps,
             number: self.rounds,
-            live: state == State::Live,
+            live: state == TreeState::Live,
             settled_before,
             mapped: &mapped,
-            leaders: plan.leaders,
+            link_targets: plan.link_targets,
             out,
             parent: None,
             buffer: Vec::new(),
-            summary: Summary::default(),
+            summary: FileRoundStats::default(),
             reading: &mut self.reading,
-            goes_on,
+            should_continue,
         };
         for path in plan.remove.into_iter().rev() {
             round.remove(path)?;
         }
         // Consume the plan, so that each path is freed once it is sent.
         plan.send.into_iter().try_for_each(|path| round.send(&path))?;
-        let Round { mut out, summary, .. } = round;
-        out.record(&Record::End(End { digest: self.tree.digest() }))?;
+        let RoundSender { mut out, summary, .. } = round;
+        out.record(&TreeRecord::End(End { digest: self.tree.digest() }))?;
         let stream_bytes = out.finish()?;
         self.rounds += 1;
         self.state = state;
-        self.spent = false;
-        Ok(Summary { stream_bytes, ..summary })
+        self.poisoned = false;
+        Ok(FileRoundStats { stream_bytes, ..summary })
     }
 
     /// Computes content checksums of the whole tree, which must not be modified meanwhile. `prefix` is
@@ -166,33 +171,33 @@ impl Source {
 
     /// Returns the read statistics accumulated over all rounds.
     #[must_use]
-    pub fn reading(&self) -> Reading {
+    pub fn read_stats(&self) -> FileReadStats {
         self.reading
     }
 
     /// Estimates what a round would send now, from metadata only.
-    pub fn pending(&mut self) -> Result<Pending, SendError> {
-        let plan = self.scan(State::Live, &Mapped::default())?;
+    pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
+        let plan = self.scan(TreeState::Live, &MappedFiles::default())?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;
-        Ok(Pending { entries, read_bytes: plan.read_bytes, send_bytes: plan.send_bytes })
+        Ok(PendingFileChanges { entries, read_bytes: plan.read_bytes, send_bytes: plan.send_bytes })
     }
 
-    fn scan(&mut self, state: State, mapped: &Mapped) -> Result<Plan, SendError> {
+    fn scan(&mut self, state: TreeState, mapped: &MappedFiles) -> Result<RoundPlan, TreeSendError> {
         let suspect = match (self.state, state) {
             // The container hasn't run since the last round.
-            (State::Frozen, State::Frozen) => Suspect::Nothing,
-            (State::Live, _) | (State::Frozen, State::Live) if self.root.tmpfs => Suspect::Files,
-            (State::Live, _) | (State::Frozen, State::Live) => Suspect::Unsettled,
+            (TreeState::Frozen, TreeState::Frozen) => Recheck::Nothing,
+            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => Recheck::Files,
+            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) => Recheck::Unsettled,
         };
-        self.looks += 1;
+        self.scans += 1;
         let (root, tree, stamps) = (&self.root, &mut self.tree, &self.stamps);
-        let live = state == State::Live;
-        let (when, plan, seen) = (self.looks, Plan::default(), Load::default());
-        Scan { root, tree, stamps, suspect, mapped, live, when, plan, seen }.run()
+        let live = state == TreeState::Live;
+        let (generation, plan, seen) = (self.scans, RoundPlan::default(), PathUsage::default());
+        TreeScan { root, tree, stamps, suspect, mapped, live, generation, plan, seen }.run()
     }
 }
 
 /// Returns the current time in seconds, from the coarse clock that the kernel uses for file timestamps.
-fn now() -> Result<i64, SendError> {
-    Ok(clock_gettime(ClockId::CLOCK_REALTIME_COARSE).map_err(SendError::Clock)?.tv_sec())
+fn now() -> Result<i64, TreeSendError> {
+    Ok(clock_gettime(ClockId::CLOCK_REALTIME_COARSE).map_err(TreeSendError::Clock)?.tv_sec())
 }

@@ -2,58 +2,65 @@
 //!
 //! The stream is untrusted. The receiver writes only beneath its directory, never follows a symlink, and
 //! never replaces an entry implicitly: a path can refer to a different file only after it has been removed.
-//! The receiver tracks what it has created (see [`Tree`]) and compares that with the source's digest after
+//! The receiver tracks what it has created (see [`TreeModel`]) and compares that with the source's digest after
 //! each round.
 
-use crate::error::{ApplyError, disorder};
+use crate::error::{TreeApplyError, invalid_stream};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
 use rustix::fs::syncfs;
 
-use crate::Summary;
-use crate::allowed::Allowed;
-use crate::arrival::Arrival;
+use crate::FileRoundStats;
+use crate::allowed::TreePolicy;
+use crate::apply::RoundApplier;
 use crate::frame::FrameReader;
-use crate::record::{FORMAT, Record, Start, path_of};
-use crate::root::{Root, names};
-use crate::tree::Tree;
+use crate::record::{FORMAT, Start, TreeRecord, path_of};
+use crate::root::{TreeRoot, names};
+use crate::tree::TreeModel;
 
 /// Receives a directory tree into a local directory, round by round.
 #[derive(Debug)]
-pub struct Target {
-    root: Root,
-    tree: Tree,
+pub struct TreeReceiver {
+    root: TreeRoot,
+    tree: TreeModel,
     rounds: u32,
-    spent: bool,
-    most_bytes: u64,
-    allowed: Option<Allowed>,
+    poisoned: bool,
+    max_bytes: u64,
+    policy: Option<TreePolicy>,
 }
 
-impl Target {
+impl TreeReceiver {
     /// Prepares to receive a tree into `path`, which must be an empty directory. The directory gets the
     /// owner, mode and extended attributes of the source's root.
-    pub fn open(path: &Path) -> Result<Self, ApplyError> {
-        let failed = |what| move |cause| ApplyError::Make { what, path: path.to_owned(), cause };
-        let root = Root::open(path).map_err(failed("open"))?;
+    pub fn open(path: &Path) -> Result<Self, TreeApplyError> {
+        let failed = |what| move |cause| TreeApplyError::Io { what, path: path.to_owned(), cause };
+        let root = TreeRoot::open(path).map_err(failed("open"))?;
         if names(root.fd()).map_err(failed("list"))?.next().is_some() {
-            return Err(ApplyError::NotEmpty { path: path.to_owned() });
+            return Err(TreeApplyError::NotEmpty { path: path.to_owned() });
         }
-        Ok(Self { root, tree: Tree::default(), rounds: 0, spent: false, most_bytes: u64::MAX, allowed: None })
+        Ok(Self {
+            root,
+            tree: TreeModel::default(),
+            rounds: 0,
+            poisoned: false,
+            max_bytes: u64::MAX,
+            policy: None,
+        })
     }
 
-    /// Limits the total disk usage of the received files to `most_bytes`.
+    /// Limits the total disk usage of the received files to `max_bytes`.
     #[must_use]
-    pub fn limited(self, most_bytes: u64) -> Self {
-        Self { most_bytes, ..self }
+    pub fn with_max_bytes(self, max_bytes: u64) -> Self {
+        Self { max_bytes, ..self }
     }
 
     /// Rejects entries that violate the given policy. Required for every tree that comes from outside this
     /// node.
     #[must_use]
-    pub fn only(self, allowed: Allowed) -> Self {
-        Self { allowed: Some(allowed), ..self }
+    pub fn with_policy(self, allowed: TreePolicy) -> Self {
+        Self { policy: Some(allowed), ..self }
     }
 
     /// Computes content checksums of the whole tree. `prefix` is prepended to each path.
@@ -66,49 +73,51 @@ impl Target {
     /// # Errors
     /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree differs from
     /// the source's. The receiver is unusable afterwards.
-    pub fn apply(&mut self, source: impl Read) -> Result<Summary, ApplyError> {
-        if std::mem::replace(&mut self.spent, true) {
-            return Err(ApplyError::Spent);
+    pub fn apply(&mut self, source: impl Read) -> Result<FileRoundStats, TreeApplyError> {
+        if std::mem::replace(&mut self.poisoned, true) {
+            return Err(TreeApplyError::Poisoned);
         }
         let mut frames = FrameReader::new(source);
         self.start(&mut frames)?;
-        let mut arrival = Arrival::new(&self.root, &mut self.tree, self.most_bytes);
+        let mut applier = RoundApplier::new(&self.root, &mut self.tree, self.max_bytes);
         let mut end = None;
         while let Some(payload) = frames.next()? {
             if end.is_some() {
-                return disorder("data after the end record");
+                return invalid_stream("data after the end record");
             }
-            let record = Record::decode(payload)?;
-            if let (Record::Entry(entry), Some(allowed)) = (&record, &self.allowed)
-                && let Some(objection) = allowed.objection(entry)
+            let record = TreeRecord::decode(payload)?;
+            if let (TreeRecord::Entry(entry), Some(allowed)) = (&record, &self.policy)
+                && let Some(reason) = allowed.violation(entry)
             {
-                return Err(ApplyError::Forbidden { path: path_of(&entry.path), objection });
+                return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });
             }
-            end = arrival.record(record)?;
+            end = applier.apply_record(record)?;
         }
-        let Some(end) = end else { return disorder("missing end record") };
-        let summary = arrival.summary();
+        let Some(end) = end else { return invalid_stream("missing end record") };
+        let summary = applier.summary();
         if self.tree.digest() != end.digest {
-            return Err(ApplyError::Diverged);
+            return Err(TreeApplyError::Diverged);
         }
         self.rounds += 1;
-        self.spent = false;
-        Ok(Summary { stream_bytes: frames.bytes(), ..summary })
+        self.poisoned = false;
+        Ok(FileRoundStats { stream_bytes: frames.bytes(), ..summary })
     }
 
-    fn start(&self, frames: &mut FrameReader<impl Read>) -> Result<(), ApplyError> {
-        let Some(payload) = frames.next()? else { return disorder("stream is empty") };
-        match Record::decode(payload)? {
-            Record::Start(Start { format, .. }) if format != FORMAT => {
-                Err(ApplyError::Format { found: format })
+    fn start(&self, frames: &mut FrameReader<impl Read>) -> Result<(), TreeApplyError> {
+        let Some(payload) = frames.next()? else { return invalid_stream("stream is empty") };
+        match TreeRecord::decode(payload)? {
+            TreeRecord::Start(Start { format, .. }) if format != FORMAT => {
+                Err(TreeApplyError::Format { found: format })
             }
-            Record::Start(Start { round, .. }) if round != self.rounds => {
-                Err(ApplyError::Round { found: round, expected: self.rounds })
+            TreeRecord::Start(Start { round, .. }) if round != self.rounds => {
+                Err(TreeApplyError::Round { found: round, expected: self.rounds })
             }
-            Record::Start(_) => Ok(()),
-            Record::Remove(_) | Record::Entry(_) | Record::Block(_) | Record::Hole(_) | Record::End(_) => {
-                disorder("missing start record")
-            }
+            TreeRecord::Start(_) => Ok(()),
+            TreeRecord::Remove(_)
+            | TreeRecord::Entry(_)
+            | TreeRecord::Block(_)
+            | TreeRecord::Hole(_)
+            | TreeRecord::End(_) => invalid_stream("missing start record"),
         }
     }
 }

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
-use crate::blocks::Blocks;
-use crate::record::{Entry, Kind};
+use crate::blocks::BlockChecksums;
+use crate::record::{Entry, EntryKind};
 
 /// Maximum number of paths in a tree. Each takes about 300 bytes of memory.
 pub(super) const NAMES_MAX: usize = 8 << 20;
@@ -21,14 +21,14 @@ pub(super) const PATHS_BYTES_MAX: usize = 256 << 20;
 
 /// The number and total length of a tree's paths, for enforcing limits.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Load {
+pub(super) struct PathUsage {
     names: usize,
     path_bytes: usize,
 }
 
-impl Load {
+impl PathUsage {
     /// Whether `path` can be added without exceeding the limits.
-    pub(super) fn has_room(self, path: &[u8]) -> bool {
+    pub(super) fn has_capacity(self, path: &[u8]) -> bool {
         self.names < NAMES_MAX && self.path_bytes + path.len() <= PATHS_BYTES_MAX
     }
 
@@ -51,51 +51,51 @@ pub(super) struct NodeId(u64);
 /// A file, directory or other inode that one or more paths refer to.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
-    pub(super) kind: Kind,
+    pub(super) kind: EntryKind,
     /// Digest of the properties that can't change in place: a symlink's target and a device number.
-    fixed: u128,
-    names: u32,
+    immutable_digest: u128,
+    link_count: u32,
     /// Digest of the node's metadata, excluding its paths.
-    described: u128,
-    pub(super) blocks: Blocks,
+    metadata_digest: u128,
+    pub(super) blocks: BlockChecksums,
     /// Disk usage of the content. Used only on the target.
     stored_bytes: u64,
 }
 
 /// A path's link to a node.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Name {
+pub(super) struct Link {
     pub(super) node: NodeId,
     /// Sequence number of the last scan that saw this path. Used only on the source.
     pub(super) seen: u32,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Tree {
-    names: BTreeMap<Vec<u8>, Name>,
-    load: Load,
+pub(super) struct TreeModel {
+    names: BTreeMap<Vec<u8>, Link>,
+    load: PathUsage,
     nodes: HashMap<NodeId, Node>,
-    made: u64,
+    next_id: u64,
     sum: u128,
     /// Total disk usage of all files.
     stored_bytes: u64,
 }
 
-impl Tree {
+impl TreeModel {
     pub(super) fn stored_bytes(&self) -> u64 {
         self.stored_bytes
     }
 
     /// Records a file's current disk usage.
-    pub(super) fn measure(&mut self, id: NodeId, bytes: u64) {
+    pub(super) fn set_stored_bytes(&mut self, id: NodeId, bytes: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             let before = std::mem::replace(&mut node.stored_bytes, bytes);
             self.stored_bytes = self.stored_bytes - before + bytes;
         }
     }
 
-    pub(super) fn has_room(&self, path: &[u8]) -> bool {
-        self.load.has_room(path)
+    pub(super) fn has_capacity(&self, path: &[u8]) -> bool {
+        self.load.has_capacity(path)
     }
 
     pub(super) fn node(&self, path: &[u8]) -> Option<(NodeId, &Node)> {
@@ -104,63 +104,70 @@ impl Tree {
     }
 
     /// Records that the scan with sequence number `when` saw `path`.
-    pub(super) fn see(&mut self, path: &[u8], when: u32) {
+    pub(super) fn mark_seen(&mut self, path: &[u8], generation: u32) {
         if let Some(name) = self.names.get_mut(path) {
-            name.seen = when;
+            name.seen = generation;
         }
     }
 
     /// Returns the paths that the scan with sequence number `when` didn't see.
-    pub(super) fn unseen(&self, when: u32) -> impl Iterator<Item = &Vec<u8>> {
-        self.names.iter().filter(move |(_, name)| name.seen != when).map(|(path, _)| path)
+    pub(super) fn unseen(&self, generation: u32) -> impl Iterator<Item = &Vec<u8>> {
+        self.names.iter().filter(move |(_, name)| name.seen != generation).map(|(path, _)| path)
     }
 
     /// Creates or updates the node for `entry`. `blocks` are the checksums of its resulting content.
-    pub(super) fn put(&mut self, entry: &Entry, blocks: Blocks) -> NodeId {
+    pub(super) fn put(&mut self, entry: &Entry, blocks: BlockChecksums) -> NodeId {
         let id = match self.names.get(&entry.path) {
             Some(name) => name.node,
-            None => self.make(entry),
+            None => self.create_node(entry),
         };
         if let Some(node) = self.nodes.get_mut(&id) {
             self.sum = self.sum.wrapping_sub(node_digest(id, node));
-            node.described = described(entry);
+            node.metadata_digest = entry_metadata_digest(entry);
             node.blocks = blocks;
             self.sum = self.sum.wrapping_add(node_digest(id, node));
         }
         id
     }
 
-    fn make(&mut self, entry: &Entry) -> NodeId {
-        let id = NodeId(self.made);
-        self.made += 1;
-        let (kind, fixed) = (entry.kind(), fixed(entry));
-        let node = Node { kind, fixed, names: 0, described: 0, blocks: Blocks::default(), stored_bytes: 0 };
+    fn create_node(&mut self, entry: &Entry) -> NodeId {
+        let id = NodeId(self.next_id);
+        self.next_id += 1;
+        let (kind, immutable_digest) = (entry.kind(), entry_immutable_digest(entry));
+        let node = Node {
+            kind,
+            immutable_digest,
+            link_count: 0,
+            metadata_digest: 0,
+            blocks: BlockChecksums::default(),
+            stored_bytes: 0,
+        };
         self.sum = self.sum.wrapping_add(node_digest(id, &node));
         self.nodes.insert(id, node);
-        self.name(&entry.path, id);
+        self.add_link(&entry.path, id);
         id
     }
 
     /// Adds a path (hard link) to a node.
-    pub(super) fn name(&mut self, path: &[u8], id: NodeId) {
+    pub(super) fn add_link(&mut self, path: &[u8], id: NodeId) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.names += 1;
+            node.link_count += 1;
             self.sum = self.sum.wrapping_add(name_digest(path, id));
-            self.names.insert(path.to_vec(), Name { node: id, seen: 0 });
+            self.names.insert(path.to_vec(), Link { node: id, seen: 0 });
             self.load.add(path);
         }
     }
 
     /// Removes a path and returns its node's type. If that was the last link, also removes the node and
     /// returns its ID.
-    pub(super) fn remove(&mut self, path: &[u8]) -> Option<(Kind, Option<NodeId>)> {
+    pub(super) fn remove(&mut self, path: &[u8]) -> Option<(EntryKind, Option<NodeId>)> {
         let id = self.names.remove(path)?.node;
         self.load.remove(path);
         self.sum = self.sum.wrapping_sub(name_digest(path, id));
         let node = self.nodes.get_mut(&id)?;
-        node.names -= 1;
+        node.link_count -= 1;
         let kind = node.kind;
-        if node.names > 0 {
+        if node.link_count > 0 {
             return Some((kind, None));
         }
         self.sum = self.sum.wrapping_sub(node_digest(id, node));
@@ -170,17 +177,17 @@ impl Tree {
     }
 
     /// Returns the block checksums of a file.
-    pub(super) fn blocks(&self, id: NodeId) -> Option<&Blocks> {
+    pub(super) fn blocks(&self, id: NodeId) -> Option<&BlockChecksums> {
         self.nodes.get(&id).map(|node| &node.blocks)
     }
 
     /// Whether the node already has the metadata in `entry`.
-    pub(super) fn is_described(&self, id: NodeId, entry: &Entry) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.described == described(entry))
+    pub(super) fn has_metadata(&self, id: NodeId, entry: &Entry) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.metadata_digest == entry_metadata_digest(entry))
     }
 
-    /// Takes a file's block checksums out of the model, to be updated and returned with [`Tree::put`].
-    pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<Blocks> {
+    /// Takes a file's block checksums out of the model, to be updated and returned with [`TreeModel::put`].
+    pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<BlockChecksums> {
         let id = self.names.get(path)?.node;
         let node = self.nodes.get_mut(&id)?;
         self.sum = self.sum.wrapping_sub(node_digest(id, node));
@@ -191,23 +198,23 @@ impl Tree {
 
     /// The digest of the whole tree.
     pub(super) fn digest(&self) -> Vec<u8> {
-        [self.sum.to_le_bytes(), u128::from(self.made).to_le_bytes()].concat()
+        [self.sum.to_le_bytes(), u128::from(self.next_id).to_le_bytes()].concat()
     }
 }
 
 impl Node {
     /// Whether `entry` can be applied to this node in place. Otherwise the node must be recreated.
-    pub(super) fn may_become(&self, entry: &Entry) -> bool {
-        self.kind == entry.kind() && self.fixed == fixed(entry)
+    pub(super) fn is_compatible(&self, entry: &Entry) -> bool {
+        self.kind == entry.kind() && self.immutable_digest == entry_immutable_digest(entry)
     }
 }
 
-fn described(entry: &Entry) -> u128 {
+fn entry_metadata_digest(entry: &Entry) -> u128 {
     let nameless = Entry { path: Vec::new(), ..entry.clone() };
     digest([&nameless.encode_to_vec()])
 }
 
-fn fixed(entry: &Entry) -> u128 {
+fn entry_immutable_digest(entry: &Entry) -> u128 {
     let numbers = [entry.major.to_le_bytes(), entry.minor.to_le_bytes()].concat();
     if entry.target.is_empty() && entry.major == 0 && entry.minor == 0 {
         return 0;
@@ -217,7 +224,7 @@ fn fixed(entry: &Entry) -> u128 {
 
 fn node_digest(id: NodeId, node: &Node) -> u128 {
     let kind = i32::from(node.kind).to_le_bytes();
-    digest([&id.0.to_le_bytes(), kind.as_slice(), &node.described.to_le_bytes(), &node.blocks.bytes()])
+    digest([&id.0.to_le_bytes(), kind.as_slice(), &node.metadata_digest.to_le_bytes(), &node.blocks.bytes()])
 }
 
 fn name_digest(path: &[u8], id: NodeId) -> u128 {
@@ -235,15 +242,15 @@ mod tests {
     use super::*;
 
     fn file(path: &str, mode: u32) -> Entry {
-        Entry { path: path.into(), kind: Kind::File as i32, mode, ..Entry::default() }
+        Entry { path: path.into(), kind: EntryKind::File as i32, mode, ..Entry::default() }
     }
 
     #[test]
-    fn equal_histories_have_equal_digests() {
+    fn equal_trees_have_equal_digests() {
         let grown = |steps: &[(&str, u32)]| {
-            let mut tree = Tree::default();
+            let mut tree = TreeModel::default();
             for (path, mode) in steps {
-                tree.put(&file(path, *mode), Blocks::of_size(0));
+                tree.put(&file(path, *mode), BlockChecksums::for_file_size(0));
             }
             tree.digest()
         };
@@ -253,26 +260,26 @@ mod tests {
     }
 
     #[test]
-    fn two_names_of_one_file_are_not_two_files() {
-        let mut linked = Tree::default();
-        let id = linked.put(&file("a", 1), Blocks::of_size(0));
-        linked.name(b"b", id);
-        let mut apart = Tree::default();
-        apart.put(&file("a", 1), Blocks::of_size(0));
-        apart.put(&file("b", 1), Blocks::of_size(0));
+    fn hard_links_differ_from_copies() {
+        let mut linked = TreeModel::default();
+        let id = linked.put(&file("a", 1), BlockChecksums::for_file_size(0));
+        linked.add_link(b"b", id);
+        let mut apart = TreeModel::default();
+        apart.put(&file("a", 1), BlockChecksums::for_file_size(0));
+        apart.put(&file("b", 1), BlockChecksums::for_file_size(0));
         assert_ne!(linked.digest(), apart.digest());
-        assert_eq!(linked.remove(b"a"), Some((Kind::File, None)));
-        assert_eq!(linked.remove(b"b"), Some((Kind::File, Some(id))));
+        assert_eq!(linked.remove(b"a"), Some((EntryKind::File, None)));
+        assert_eq!(linked.remove(b"b"), Some((EntryKind::File, Some(id))));
         assert_eq!(linked.remove(b"b"), None);
         assert_eq!(linked.sum, 0);
     }
 
     #[test]
-    fn long_paths_leave_room_for_fewer_names() {
+    fn long_paths_reach_the_limit_sooner() {
         let path = [b'x'; 4096];
-        let mut load = Load::default();
+        let mut load = PathUsage::default();
         let fit = std::iter::repeat_n(&path, NAMES_MAX).take_while(|path| {
-            let fits = load.has_room(path.as_slice());
+            let fits = load.has_capacity(path.as_slice());
             load.add(path.as_slice());
             fits
         });
@@ -280,18 +287,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_removed_leaves_room() {
-        let mut tree = Tree::default();
-        tree.put(&file("a", 1), Blocks::of_size(0));
-        tree.put(&file("a", 2), Blocks::of_size(0));
+    fn removal_frees_capacity() {
+        let mut tree = TreeModel::default();
+        tree.put(&file("a", 1), BlockChecksums::for_file_size(0));
+        tree.put(&file("a", 2), BlockChecksums::for_file_size(0));
         tree.remove(b"a");
         assert_eq!((tree.load.names, tree.load.path_bytes), (0, 0));
     }
 
     #[test]
-    fn content_counts() {
-        let mut tree = Tree::default();
-        tree.put(&file("a", 1), Blocks::of_size(0));
+    fn content_affects_digest() {
+        let mut tree = TreeModel::default();
+        tree.put(&file("a", 1), BlockChecksums::for_file_size(0));
         let empty = tree.digest();
         let mut blocks = tree.take_blocks(b"a").unwrap();
         blocks.add(0, b"x");

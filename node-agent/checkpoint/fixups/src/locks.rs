@@ -32,10 +32,10 @@ use thiserror::Error;
 
 use checkpoint_memory::dirty::processes;
 use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::inject::{InjectError, Visit, visit};
-pub use entry::Entry;
-pub use entry::{Access, Kind, Lock};
-use take::take;
+use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+pub use entry::LockEntry;
+pub use entry::{FileLock, LockAccess, LockKind};
+use take::acquire;
 
 /// A lock that a process holds through one of its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub struct HeldLock {
     pub process: u32,
     pub fd: i32,
     #[serde(flatten)]
-    pub lock: Lock,
+    pub lock: FileLock,
 }
 
 /// Maximum number of file locks recorded in a dump. Every duplicate of a descriptor lists all its locks
@@ -73,12 +73,12 @@ pub enum LockError {
         process: u32,
     },
     #[error("failed to reacquire {lock} on {path} (descriptor {fd}) in process {process}")]
-    Take {
+    Reacquire {
         /// PID in the container's PID namespace.
         process: u32,
         fd: i32,
         path: PathBuf,
-        lock: Lock,
+        lock: FileLock,
         #[source]
         cause: InjectError,
     },
@@ -86,23 +86,23 @@ pub enum LockError {
 
 /// A background scan of a frozen container's file locks. It runs in parallel with CRIU's dump, so it adds no
 /// freeze time.
-pub struct Looking(io::Result<JoinHandle<Result<Vec<HeldLock>, LockError>>>);
+pub struct LockScan(io::Result<JoinHandle<Result<Vec<HeldLock>, LockError>>>);
 
-impl Looking {
-    pub fn begin(freezer: Freezer) -> Self {
-        Self(thread::Builder::new().name("locks".to_owned()).spawn(move || held(&freezer)))
+impl LockScan {
+    pub fn start(freezer: Freezer) -> Self {
+        Self(thread::Builder::new().name("locks".to_owned()).spawn(move || held_locks(&freezer)))
     }
 
     /// Waits for the scan to finish and returns every lock that the container's processes hold.
-    pub fn end(self) -> Result<Vec<HeldLock>, LockError> {
-        let looking = self.0.map_err(LockError::Thread)?;
-        looking.join().unwrap_or_else(|panic| resume_unwind(panic))
+    pub fn finish(self) -> Result<Vec<HeldLock>, LockError> {
+        let scan = self.0.map_err(LockError::Thread)?;
+        scan.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
 }
 
 /// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open file,
 /// whereas reading `/proc/locks` blocks for 10 ms or more.
-fn held(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
+fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (process, pid) in processes(freezer)? {
         for fd in files(pid)? {
@@ -115,12 +115,12 @@ fn held(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     Ok(found)
 }
 
-/// Makes the processes of a restored container, which must not have run yet, reacquire any locks in `held`
+/// Makes the processes of a restored container, which must not have run yet, reacquire any locks in `held_locks`
 /// that they lack.
 ///
 /// # Errors
 /// Fails if a lock cannot be reacquired. The container must then not be resumed.
-pub fn give_back(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> {
+pub fn reacquire_lost(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> {
     let processes = processes(freezer)?;
     let mut lost: BTreeMap<u32, Vec<HeldLock>> = BTreeMap::new();
     for one in held {
@@ -130,7 +130,7 @@ pub fn give_back(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> 
             lost.entry(process).or_default().push(*one);
         }
     }
-    lost.iter().try_for_each(|(process, locks)| take_again(processes[process], locks))
+    lost.iter().try_for_each(|(process, locks)| reacquire(processes[process], locks))
 }
 
 /// Lists a process's descriptors that refer to files. Empty if the process has exited.
@@ -138,7 +138,7 @@ fn files(pid: i32) -> Result<Vec<i32>, LockError> {
     let path = PathBuf::from(format!("/proc/{pid}/fd"));
     let fds = match fs::read_dir(&path) {
         Ok(fds) => fds,
-        Err(cause) if has_ended(&cause) => return Ok(Vec::new()),
+        Err(cause) if is_process_gone(&cause) => return Ok(Vec::new()),
         Err(cause) => return Err(LockError::Read { path, cause }),
     };
     let is_file = |fd: &fs::DirEntry| fs::read_link(fd.path()).is_ok_and(|target| target.is_absolute());
@@ -146,28 +146,29 @@ fn files(pid: i32) -> Result<Vec<i32>, LockError> {
 }
 
 /// Lists the locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
-fn locks(pid: i32, fd: i32) -> Result<Vec<Lock>, LockError> {
+fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
     let path = PathBuf::from(format!("/proc/{pid}/fdinfo/{fd}"));
     match fs::read_to_string(&path) {
-        Ok(info) => Ok(Entry::of_descriptor(&info).map(|entry| entry.lock).collect()),
-        Err(cause) if has_ended(&cause) => Ok(Vec::new()),
+        Ok(info) => Ok(LockEntry::parse_fdinfo(&info).map(|entry| entry.lock).collect()),
+        Err(cause) if is_process_gone(&cause) => Ok(Vec::new()),
         Err(cause) => Err(LockError::Read { path, cause }),
     }
 }
 
-fn has_ended(cause: &io::Error) -> bool {
+fn is_process_gone(cause: &io::Error) -> bool {
     cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ESRCH)
 }
 
 /// Makes one process acquire `locks` through syscall injection.
-fn take_again(pid: i32, locks: &[HeldLock]) -> Result<(), LockError> {
+fn reacquire(pid: i32, locks: &[HeldLock]) -> Result<(), LockError> {
     let failed = |one: &HeldLock, cause| {
         let path = fs::read_link(format!("/proc/{pid}/fd/{}", one.fd)).unwrap_or_default();
-        LockError::Take { process: one.process, fd: one.fd, path, lock: one.lock, cause }
+        LockError::Reacquire { process: one.process, fd: one.fd, path, lock: one.lock, cause }
     };
-    let take_all = |visit: &mut Visit| {
-        let mut take_one = |one: &HeldLock| take(visit, one.fd, one.lock).map_err(|cause| failed(one, cause));
+    let take_all = |visit: &mut InjectionSession| {
+        let mut take_one =
+            |one: &HeldLock| acquire(visit, one.fd, one.lock).map_err(|cause| failed(one, cause));
         Ok(locks.iter().try_for_each(&mut take_one))
     };
-    visit(pid, take_all).map_err(|cause| failed(&locks[0], cause))?
+    inject_syscalls(pid, take_all).map_err(|cause| failed(&locks[0], cause))?
 }

@@ -20,8 +20,8 @@ use std::{io, thread};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, netlink::NETFILTER, recv};
 
-use checkpoint_criu::Refused;
-use checkpoint_process::netlink::{self, HEADER, attribute, message};
+use checkpoint_criu::HookRefusal;
+use checkpoint_process::netlink::{self, HEADER_BYTES, attribute, message};
 
 /// Name of the nftables table that blocks loopback traffic during a restore.
 const RESTORE_TABLE: &str = "dray-restore";
@@ -50,16 +50,16 @@ const TABLE_OWNED: i32 = 2;
 ///
 /// # Errors
 /// Fails if the namespace cannot be entered or the kernel lacks nftables.
-pub fn close(namespace: OwnedFd) -> io::Result<()> {
-    Filter::of(namespace)?.apply(&create(RESTORE_TABLE, 0))
+pub fn block(namespace: OwnedFd) -> io::Result<()> {
+    NftSocket::of(namespace)?.apply(&create(RESTORE_TABLE, 0))
 }
 
-/// Removes the loopback block installed by [`close`]. Idempotent.
+/// Removes the loopback block installed by [`block`]. Idempotent.
 ///
 /// # Errors
 /// Fails if the namespace cannot be entered or the kernel lacks nftables.
-pub fn open(namespace: OwnedFd) -> io::Result<()> {
-    match Filter::of(namespace)?.apply(&delete(RESTORE_TABLE)) {
+pub fn unblock(namespace: OwnedFd) -> io::Result<()> {
+    match NftSocket::of(namespace)?.apply(&delete(RESTORE_TABLE)) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
         deleted => deleted,
     }
@@ -67,42 +67,44 @@ pub fn open(namespace: OwnedFd) -> io::Result<()> {
 
 /// RAII guard that blocks loopback TCP traffic during a dump. The block is lifted on drop, or when this
 /// process dies.
-pub struct Closed {
-    filter: Filter,
+pub struct LoopbackBlock {
+    filter: NftSocket,
     /// Name of the nftables table, or `None` once it has been deleted.
     table: Option<String>,
 }
 
-impl Closed {
+impl LoopbackBlock {
     /// Blocks loopback TCP traffic in the network namespace of `pid`. Concurrent dumps may block the same
     /// namespace under different names.
-    pub fn new(pid: i32, name: &str) -> Result<Self, Refused> {
+    pub fn new(pid: i32, name: &str) -> Result<Self, HookRefusal> {
         let table = format!("dray-{name}");
-        let closed = netlink::namespace_of(pid).and_then(Filter::of).and_then(|filter| {
+        let closed = netlink::namespace_of(pid).and_then(NftSocket::of).and_then(|filter| {
             filter.apply(&create(&table, TABLE_OWNED))?;
             Ok(Self { filter, table: Some(table) })
         });
-        closed.map_err(|cause| Refused::because(format!("failed to block loopback traffic with nftables: {cause}")))
+        closed.map_err(|cause| {
+            HookRefusal::because(format!("failed to block loopback traffic with nftables: {cause}"))
+        })
     }
 
     /// Lifts the loopback block but keeps the netlink socket open, because closing it would delay other
     /// nftables updates.
-    pub fn open(&mut self) {
+    pub fn unblock(&mut self) {
         // If the deletion fails, the kernel removes the table when the socket is closed.
         let _deleted = self.table.take().map(|table| self.filter.apply(&delete(&table)));
     }
 }
 
-impl Drop for Closed {
+impl Drop for LoopbackBlock {
     fn drop(&mut self) {
-        self.open();
+        self.unblock();
     }
 }
 
 /// An nftables netlink socket in one network namespace. It is `None` only during drop.
-struct Filter(Option<OwnedFd>);
+struct NftSocket(Option<OwnedFd>);
 
-impl Filter {
+impl NftSocket {
     fn of(namespace: OwnedFd) -> io::Result<Self> {
         Ok(Self(Some(netlink::open(namespace, NETFILTER)?)))
     }
@@ -113,19 +115,19 @@ impl Filter {
         let [begin, end] = [BATCH_BEGIN, BATCH_END].map(|kind| message(kind, REQUEST, &[0, 0, 0, SUBSYSTEM]));
         rustix::io::write(socket, &[&begin, changes, &end].concat())?;
         // The kernel processes the batch during the write and replies only on error.
-        let mut answer = [0; HEADER + 4];
-        match recv(socket, &mut answer[..], RecvFlags::DONTWAIT) {
+        let mut reply = [0; HEADER_BYTES + 4];
+        match recv(socket, &mut reply[..], RecvFlags::DONTWAIT) {
             Err(Errno::AGAIN) => Ok(()),
             Err(errno) => Err(errno.into()),
             Ok(_) => {
-                let [.., a, b, c, d] = answer;
+                let [.., a, b, c, d] = reply;
                 Err(io::Error::from_raw_os_error(-i32::from_ne_bytes([a, b, c, d])))
             }
         }
     }
 }
 
-impl Drop for Filter {
+impl Drop for NftSocket {
     /// Closes the socket on a background thread if possible, because closing blocks until the kernel has
     /// freed deleted rules.
     fn drop(&mut self) {
@@ -204,21 +206,21 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_closes_the_link_while_it_lives_and_a_restore_until_it_is_opened() {
+    fn blocks_loopback_until_released() {
         let test = thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
             let own = nix::unistd::gettid().as_raw();
             let namespace = || netlink::namespace_of(own).unwrap();
-            close(namespace()).unwrap();
+            block(namespace()).unwrap();
             check(false);
-            open(namespace()).and_then(|()| open(namespace())).unwrap();
+            unblock(namespace()).and_then(|()| unblock(namespace())).unwrap();
             check(true);
-            drop(Closed::new(own, "dump").unwrap());
+            drop(LoopbackBlock::new(own, "dump").unwrap());
             check(true);
-            let mut closed = Closed::new(own, "dump").unwrap();
+            let mut closed = LoopbackBlock::new(own, "dump").unwrap();
             check(false);
-            assert!(Closed::new(own, "dump").is_err(), "the kernel must reject a duplicate table");
+            assert!(LoopbackBlock::new(own, "dump").is_err(), "the kernel must reject a duplicate table");
             // Simulate process death, which only closes the socket.
             drop(closed.filter.0.take());
             check(true);

@@ -33,7 +33,7 @@ pub enum SocketError {
         cause: io::Error,
     },
     #[error("failed to take socket {fd} of process {pid} out of TCP repair mode")]
-    Leave {
+    LeaveRepair {
         pid: i32,
         fd: i32,
         #[source]
@@ -49,18 +49,22 @@ pub enum SocketError {
 /// # Errors
 /// Fails if a socket is inaccessible. Thawing the container would then reset that connection.
 pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
-    let mut healed = 0;
+    let mut recovered = 0;
     for pid in freezer.pids().map_err(SocketError::List)? {
         for socket in sockets(pid)? {
             let (fd, socket) = socket?;
             // Non-TCP sockets return an error, because they do not support the option.
             if sys::is_in_repair(socket.as_fd()).unwrap_or(false) {
-                sys::leave_repair(socket.as_fd()).map_err(|cause| SocketError::Leave { pid, fd, cause })?;
-                healed += 1;
+                sys::leave_repair(socket.as_fd()).map_err(|cause| SocketError::LeaveRepair {
+                    pid,
+                    fd,
+                    cause,
+                })?;
+                recovered += 1;
             }
         }
     }
-    Ok(healed)
+    Ok(recovered)
 }
 
 /// Makes a restored container's sockets immediately resume sending queued data to peers in the same task.
@@ -70,7 +74,7 @@ pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
             let socket = TcpStream::from(socket?.1);
             // Non-TCP sockets return errors.
             if waits_for_local_peer(&socket).unwrap_or(false) {
-                let _other_kind = ask_for_acknowledgement(&socket);
+                let _other_kind = send_window_probe(&socket);
             }
         }
     }
@@ -88,7 +92,7 @@ pub fn is_within_task(own: SocketAddr, peer: SocketAddr) -> bool {
     peer == own || peer.is_loopback() || own.is_loopback()
 }
 
-fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {
+fn send_window_probe(socket: &impl AsFd) -> io::Result<()> {
     // Turning repair mode off sends a window probe, even if the socket was not in repair mode, and the peer
     // replies with an ACK. It also clears `SO_REUSEADDR`, so restore that afterwards.
     let may_reuse = socket_reuseaddr(socket)?;
@@ -100,15 +104,15 @@ fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {
 /// process may have more sockets than our descriptor limit allows.
 fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), SocketError>>, SocketError> {
     let failed = move |cause| SocketError::Fetch { pid, cause };
-    let (owner, numbers) = (Owner::open(pid).map_err(failed)?, socket_numbers(pid).map_err(failed)?);
+    let (owner, numbers) = (FdOwner::open(pid).map_err(failed)?, socket_numbers(pid).map_err(failed)?);
     let duplicate = move |fd| Ok(owner.duplicate(fd).map_err(failed)?.map(|socket| (fd, socket)));
     Ok(numbers.into_iter().map(duplicate).filter_map(Result::transpose))
 }
 
 /// The pidfd of a process whose descriptors are duplicated. `None` if the process has exited.
-pub struct Owner(Option<OwnedFd>);
+pub struct FdOwner(Option<OwnedFd>);
 
-impl Owner {
+impl FdOwner {
     pub fn open(pid: i32) -> io::Result<Self> {
         unless_gone(Pid::from_raw(pid).map(|pid| pidfd_open(pid, PidfdFlags::empty()))).map(Self)
     }
@@ -153,7 +157,7 @@ mod tests {
 
     /// Sends data whose ACK the peer delays, and returns whether a window probe makes the peer acknowledge it
     /// immediately.
-    fn is_acknowledged_when_asked() -> bool {
+    fn is_acked_after_probe() -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         set_socket_reuseaddr(&client, true).unwrap();
@@ -161,15 +165,15 @@ mod tests {
         set_tcp_quickack(&server, false).unwrap();
         client.write_all(b"hello").unwrap();
         let before = sys::unacknowledged_bytes(client.as_fd()).unwrap();
-        ask_for_acknowledgement(&client).unwrap();
+        send_window_probe(&client).unwrap();
         assert!(socket_reuseaddr(&client).unwrap());
         before == 5 && sys::unacknowledged_bytes(client.as_fd()).unwrap() == 0
     }
 
     #[test]
-    fn a_peer_acknowledges_when_asked() {
+    fn window_probe_triggers_ack() {
         // On a busy machine, the 40 ms delayed-ACK timer may fire before the probe.
-        let count = (0..20).filter(|_| is_acknowledged_when_asked()).count();
+        let count = (0..20).filter(|_| is_acked_after_probe()).count();
         assert!(count > 10, "only {count} of 20");
     }
 }

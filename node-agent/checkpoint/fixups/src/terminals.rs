@@ -18,11 +18,11 @@
 //! init opened with the container's own privileges. A manifest that does not match the images fails the
 //! restore.
 
-mod calls;
-mod facts;
-mod follow;
 mod images;
+mod inspect;
 mod plan;
+mod syscalls;
+mod tracer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,15 +32,15 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use checkpoint_criu::Event;
+use checkpoint_criu::CriuEvent;
 use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::inject::{InjectError, visit};
+use checkpoint_process::inject::{InjectError, inject_syscalls};
 use checkpoint_process::name::Name;
-pub use facts::{Process, is_terminal};
-use follow::Following;
 pub use images::external;
-pub use plan::Obstacle;
+pub use inspect::{ProcessTerminals, is_terminal};
+pub use plan::TerminalBlocker;
 pub use plan::blockers;
+use tracer::TracerThread;
 
 /// A pseudoterminal of a container. PIDs and process group IDs are in the container's PID namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,12 +51,12 @@ pub struct Terminal {
     size: [u16; 4],
     /// PIDs of the processes in which CRIU may open the terminal's master.
     openers: BTreeSet<i32>,
-    session: Option<Session>,
+    session: Option<TerminalSession>,
 }
 
 /// The session of which a terminal is the controlling terminal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Session {
+struct TerminalSession {
     leader: i32,
     /// The foreground process group. `None` if that job has exited and its ID is unknown.
     foreground: Option<i32>,
@@ -71,9 +71,9 @@ pub enum TerminalError {
     #[error("failed to list the container's processes")]
     List(#[from] FreezerError),
     #[error("failed to inspect the terminals of the container's processes")]
-    Look(#[source] io::Error),
+    Inspect(#[source] io::Error),
     #[error("{0} {1}: {advice}", advice = .1.advice())]
-    Blocked(Name, Obstacle),
+    Blocked(Name, TerminalBlocker),
     #[error("failed to add terminal information to CRIU image {path}")]
     Image {
         path: PathBuf,
@@ -81,61 +81,74 @@ pub enum TerminalError {
         cause: io::Error,
     },
     #[error("failed to trace the restored processes to restore their terminals")]
-    Follow(#[source] io::Error),
+    Trace(#[source] io::Error),
     #[error("failed to set up the terminal of a restored process")]
-    Give(#[from] InjectError),
+    Inject(#[from] InjectError),
     #[error("the terminals in the dump manifest do not match the CRIU images")]
-    Misfit,
+    Mismatch,
 }
 
 /// Restores a container's controlling terminals in response to CRIU's notifications.
-pub struct Restoring {
+pub struct TerminalRestorer {
     terminals: Vec<Terminal>,
-    following: Option<Following>,
+    tracer: Option<TracerThread>,
 }
 
 /// Returns the terminals of a container that CRIU has just dumped, and adds the missing terminal information
 /// to the images.
-pub fn note(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
+pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
     if !images::have_terminals(images) {
         return Ok(Vec::new());
     }
-    let processes = look(freezer.pids()?, |pid| Process::read(pid, &facts::descriptors(pid)?))?;
-    if let Some((process, obstacle)) = blockers(&processes).into_iter().next() {
-        return Err(TerminalError::Blocked(process, obstacle));
+    let processes =
+        inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &inspect::descriptors(pid)?))?;
+    if let Some((process, blocker)) = blockers(&processes).into_iter().next() {
+        return Err(TerminalError::Blocked(process, blocker));
     }
     let mut terminals = plan::terminals(&processes);
     images::complete(images, &mut terminals)?;
     Ok(terminals)
 }
 
-impl Restoring {
+impl TerminalRestorer {
     pub fn of(terminals: Vec<Terminal>) -> Self {
-        Self { terminals, following: None }
+        Self { terminals, tracer: None }
     }
 
     /// Runs the terminal restore step for a CRIU event. All tracing has ended after `post-restore`.
-    pub fn on(&mut self, event: &Event, init: Option<i32>, cgroups: &[PathBuf]) -> Result<(), TerminalError> {
+    pub fn handle_event(
+        &mut self,
+        event: &CriuEvent,
+        init: Option<i32>,
+        cgroups: &[PathBuf],
+    ) -> Result<(), TerminalError> {
         let controls = self.terminals.iter().any(|terminal| terminal.session.is_some());
-        if let Some(init) = init.filter(|_| controls && *event == Event::PostSetupNamespaces) {
-            self.following = Some(Following::begin(init, self.terminals.clone())?);
+        if let Some(init) = init.filter(|_| controls && *event == CriuEvent::PostSetupNamespaces) {
+            self.tracer = Some(TracerThread::start(init, self.terminals.clone())?);
         }
-        let Some(following) = self.following.take_if(|_| *event == Event::PostRestore) else { return Ok(()) };
-        let slaves = following.end()?;
+        let Some(following) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) else {
+            return Ok(());
+        };
+        let slaves = following.finish()?;
         let freezer = cgroups.iter().find_map(|dir| Freezer::at(dir).ok());
-        let freezer =
-            freezer.ok_or_else(|| TerminalError::Look(io::Error::other("the container's cgroups have no freezer")))?;
-        self.correct(&look(freezer.pids()?, |pid| Process::read(pid, &[]))?, &slaves)
+        let freezer = freezer.ok_or_else(|| {
+            TerminalError::Inspect(io::Error::other("the container's cgroups have no freezer"))
+        })?;
+        self.correct(&inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &[]))?, &slaves)
     }
 
-    fn correct(&self, processes: &[Process], slaves: &BTreeMap<u32, OwnedFd>) -> Result<(), TerminalError> {
+    fn correct(
+        &self,
+        processes: &[ProcessTerminals],
+        slaves: &BTreeMap<u32, OwnedFd>,
+    ) -> Result<(), TerminalError> {
         for terminal in &self.terminals {
             let Some((session, slave)) = terminal.session.as_ref().zip(slaves.get(&terminal.number)) else {
                 continue;
             };
             let corrections = plan::corrections(terminal.number, session, processes);
-            for (pid, request) in corrections.ok_or(TerminalError::Misfit)? {
-                visit(pid, |visit| calls::ask(visit, slave, request))?;
+            for (pid, request) in corrections.ok_or(TerminalError::Mismatch)? {
+                inject_syscalls(pid, |visit| syscalls::inject_ioctl(visit, slave, request))?;
             }
         }
         Ok(())
@@ -143,8 +156,11 @@ impl Restoring {
 }
 
 /// Reads the terminal state of each process, skipping processes that have exited.
-fn look(pids: Vec<i32>, read: fn(i32) -> io::Result<Process>) -> Result<Vec<Process>, TerminalError> {
+fn inspect_processes(
+    pids: Vec<i32>,
+    read: fn(i32) -> io::Result<ProcessTerminals>,
+) -> Result<Vec<ProcessTerminals>, TerminalError> {
     let has_ended = |cause: &io::Error| matches!(cause.raw_os_error(), Some(libc::ENOENT | libc::ESRCH));
     let living = pids.into_iter().map(read).filter(|read| !read.as_ref().is_err_and(has_ended));
-    living.collect::<io::Result<_>>().map_err(TerminalError::Look)
+    living.collect::<io::Result<_>>().map_err(TerminalError::Inspect)
 }

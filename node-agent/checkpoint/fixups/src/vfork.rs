@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use procfs::process::{Process, Task};
 
-use checkpoint_criu::{Refused, refusal};
-use checkpoint_memory::dirty::process::sharing;
+use checkpoint_criu::{HookRefusal, refusal};
+use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use checkpoint_process::sys::ptrace::{interrupt, seize};
 use checkpoint_process::traced::wait_untraced;
@@ -22,27 +22,27 @@ use checkpoint_process::traced::wait_untraced;
 /// Timeout for vfork children to call execve(2). After it expires, the container is left frozen as it is.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the container is thawed between checks for vfork parents.
-const RUN_TIME: Duration = Duration::from_millis(2);
+const THAW_DURATION: Duration = Duration::from_millis(2);
 
 /// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen container
 /// is never thawed.
-pub fn freeze(freezer: &Freezer) -> Result<(), Refused> {
+pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     let failed = |error: FreezerError| refusal(&error);
-    if freezer.is_frozen().map_err(failed)? || freeze_and_look(freezer).map_err(failed)?.is_empty() {
+    if freezer.is_frozen().map_err(failed)? || freeze_and_find_parents(freezer).map_err(failed)?.is_empty() {
         return Ok(());
     }
     // The kernel detaches from the vfork parents when the tracer thread exits, even if this process is
     // killed.
-    let passed = thread::scope(|scope| scope.spawn(|| let_children_pass(freezer)).join());
+    let passed = thread::scope(|scope| scope.spawn(|| wait_for_vfork_children(freezer)).join());
     passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
     wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))
 }
 
-fn let_children_pass(freezer: &Freezer) -> Result<(), FreezerError> {
-    let begun = Instant::now();
+fn wait_for_vfork_children(freezer: &Freezer) -> Result<(), FreezerError> {
+    let started = Instant::now();
     loop {
-        let parents = freeze_and_look(freezer)?;
-        if parents.is_empty() || begun.elapsed() > EXEC_TIMEOUT {
+        let parents = freeze_and_find_parents(freezer)?;
+        if parents.is_empty() || started.elapsed() > EXEC_TIMEOUT {
             return Ok(());
         }
         for parent in parents {
@@ -50,42 +50,43 @@ fn let_children_pass(freezer: &Freezer) -> Result<(), FreezerError> {
             let _seized = seize(parent).and_then(|()| interrupt(parent));
         }
         freezer.thaw()?;
-        thread::sleep(RUN_TIME);
+        thread::sleep(THAW_DURATION);
     }
 }
 
 /// Freezes the container and returns the threads that are blocked in vfork(2).
-fn freeze_and_look(freezer: &Freezer) -> Result<Vec<i32>, FreezerError> {
+fn freeze_and_find_parents(freezer: &Freezer) -> Result<Vec<i32>, FreezerError> {
     freezer.freeze(FREEZE_TIMEOUT)?;
-    Ok(calls(&sharing(&freezer.pids()?)).iter().map(|call| call.thread.tid).collect())
+    Ok(pending_vforks(&sharing_address_space(&freezer.pids()?)).iter().map(|call| call.thread.tid).collect())
 }
 
 /// A vfork(2) call that has not returned yet.
-struct Call {
+struct PendingVfork {
     /// The blocked parent thread.
     thread: Task,
     child: i32,
 }
 
 /// Returns the vfork(2) calls that may be in progress among processes that share an address space.
-fn calls(sharing: &BTreeSet<i32>) -> Vec<Call> {
+fn pending_vforks(sharing: &BTreeSet<i32>) -> Vec<PendingVfork> {
     let threads = sharing.iter().filter_map(|pid| Process::new(*pid).ok()?.tasks().ok()).flatten().flatten();
     let calls = threads.filter_map(|thread| {
         let child =
             thread.children().ok()?.into_iter().map(u32::cast_signed).find(|pid| sharing.contains(pid))?;
-        Some(Call { thread, child })
+        Some(PendingVfork { thread, child })
     });
     calls.collect()
 }
 
 /// Returns the running processes that share their address space with another process, other than temporarily
 /// for vfork(2).
-pub fn sharing_for_good(pids: &[i32]) -> BTreeSet<i32> {
-    let all = sharing(pids);
-    let waits = |call: &&Call| call.thread.stat().is_ok_and(|stat| stat.state == 'D');
-    let passing = calls(&all).iter().filter(waits).flat_map(|call| [call.thread.pid, call.child]).collect();
+pub fn sharing_permanently(pids: &[i32]) -> BTreeSet<i32> {
+    let all = sharing_address_space(pids);
+    let waits = |call: &&PendingVfork| call.thread.stat().is_ok_and(|stat| stat.state == 'D');
+    let passing =
+        pending_vforks(&all).iter().filter(waits).flat_map(|call| [call.thread.pid, call.child]).collect();
     // Check again, because a vfork call may have returned in the meantime.
-    sharing(&all.difference(&passing).copied().collect::<Vec<_>>())
+    sharing_address_space(&all.difference(&passing).copied().collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -97,36 +98,37 @@ mod tests {
     use super::*;
 
     /// A script that spawns processes constantly. Debian's shell (dash) uses vfork.
-    const SPAWNS: &str =
+    const SPAWN_LOOP_SCRIPT: &str =
         "echo $$ >cgroup.procs; for n in 1 2 3 4; do while /bin/true; do :; done & done; wait";
 
     /// Counts how many of 30 freezes catch a thread in vfork.
-    fn bad_moments(freezer: &Freezer, freeze: impl Fn()) -> usize {
+    fn count_freezes_in_vfork(freezer: &Freezer, freeze: impl Fn()) -> usize {
         let is_bad = |_: &u32| {
             freezer.thaw().unwrap();
             thread::sleep(Duration::from_millis(10));
             freeze();
-            !sharing(&freezer.pids().unwrap()).is_empty()
+            !sharing_address_space(&freezer.pids().unwrap()).is_empty()
         };
         (0..30).filter(is_bad).count()
     }
 
     #[test]
-    fn both_freezers_find_a_moment_without_vfork() {
+    fn freeze_avoids_vfork_on_v1_and_v2() {
         let tops = ["freezer", "unified", "."].map(|name| Path::new("/sys/fs/cgroup").join(name));
         for top in tops.iter().filter(|top| top.join("cgroup.procs").exists()) {
             let dir = top.join(format!("dray-checkpoint-{}-vfork", std::process::id()));
             fs::create_dir(&dir).unwrap();
             let freezer = Freezer::at(&dir).unwrap();
-            let mut shell = Command::new("dash").args(["-c", SPAWNS]).current_dir(&dir).spawn().unwrap();
-            let ours = bad_moments(&freezer, || freeze(&freezer).unwrap());
+            let mut shell =
+                Command::new("dash").args(["-c", SPAWN_LOOP_SCRIPT]).current_dir(&dir).spawn().unwrap();
+            let ours = count_freezes_in_vfork(&freezer, || freeze(&freezer).unwrap());
             // Also checks that the parents were resumed: if they were still stopped, this count would be
             // zero.
-            let plain = bad_moments(&freezer, || freezer.freeze(FREEZE_TIMEOUT).unwrap());
+            let plain = count_freezes_in_vfork(&freezer, || freezer.freeze(FREEZE_TIMEOUT).unwrap());
             freezer.kill_all().unwrap();
             shell.wait().unwrap();
             while fs::remove_dir(&dir).is_err() {
-                thread::sleep(RUN_TIME);
+                thread::sleep(THAW_DURATION);
             }
             // On a busy machine, a child may not exec within the timeout.
             assert!(ours * 4 < plain, "{}: {ours} and {plain}", top.display());

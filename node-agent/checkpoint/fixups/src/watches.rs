@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_is_a_device_and_an_inode() {
+    fn parses_watch_device_and_inode() {
         for (line, found) in [
             (
                 "inotify wd:1 ino:11c588 sdev:55 mask:100 ignored_mask:0 fhandle-bytes:8",
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_process_watches_is_found_by_its_inode() {
+    fn finds_watched_path_by_inode() {
         let dir = tempfile::tempdir().unwrap();
         let below = dir.path().join("a/b");
         fs::create_dir_all(&below).unwrap();

@@ -1,7 +1,7 @@
 //! Checks before and after a migration: preflight, image validation and verification.
 
-pub mod guard;
 pub mod manifest;
 pub mod preflight;
 pub mod spec;
+pub mod validation;
 pub mod verify;

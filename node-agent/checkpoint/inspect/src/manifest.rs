@@ -18,10 +18,10 @@ pub(crate) const CONTENTS_FILE: &str = "dray-contents.json";
 pub(crate) const SNAPSHOT_FILE: &str = "dray-snapshot.json";
 
 /// File name of the dump manifest in the image directory. CRIU ignores the file.
-const NAME: &str = "dray.json";
+const MANIFEST_FILE: &str = "dray.json";
 
 /// The dump manifest format version that this build writes and reads.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// Inode numbers of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
 pub type StdioPipes = [Option<u64>; 3];
@@ -31,7 +31,7 @@ pub const SHARED_PIDS_KEY: &str = "shared-pids";
 
 /// Metadata stored with CRIU's images: the resources that a restore must provide or reacquire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest {
+pub struct DumpManifest {
     format: u32,
     /// Inode numbers of the container's stdio pipes.
     pub stdio: StdioPipes,
@@ -44,7 +44,7 @@ pub struct Manifest {
 
 /// An error writing, reading or applying a dump manifest.
 #[derive(Debug, Error)]
-pub enum ManifestError {
+pub enum DumpManifestError {
     #[error("failed to write {path}")]
     Write {
         path: PathBuf,
@@ -64,11 +64,8 @@ pub enum ManifestError {
         cause: serde_json::Error,
     },
     /// The manifest was written by a Dray version that uses a different format.
-    #[error("dump manifest {path} has unsupported format version {found} (expected {FORMAT})")]
-    Format {
-        path: PathBuf,
-        found: u32,
-    },
+    #[error("dump manifest {path} has unsupported format version {found} (expected {FORMAT_VERSION})")]
+    Format { path: PathBuf, found: u32 },
     #[error("the checkpoint requires a mount at {path}, which the restored container does not have")]
     MountMissing {
         /// The mount point inside the container.
@@ -76,29 +73,35 @@ pub enum ManifestError {
     },
 }
 
-impl Manifest {
+impl DumpManifest {
     #[must_use]
     pub fn new(stdio: StdioPipes, mounts: impl IntoIterator<Item = PathBuf>, locks: Vec<HeldLock>) -> Self {
-        Self { format: FORMAT, stdio, mounts: mounts.into_iter().collect(), locks, terminals: Vec::new() }
+        Self {
+            format: FORMAT_VERSION,
+            stdio,
+            mounts: mounts.into_iter().collect(),
+            locks,
+            terminals: Vec::new(),
+        }
     }
 
     /// Writes the manifest to the image directory.
-    pub fn write(&self, images: &Path) -> Result<(), ManifestError> {
-        let path = images.join(NAME);
-        let failed = |cause: io::Error| ManifestError::Write { path: path.clone(), cause };
+    pub fn write(&self, images: &Path) -> Result<(), DumpManifestError> {
+        let path = images.join(MANIFEST_FILE);
+        let failed = |cause: io::Error| DumpManifestError::Write { path: path.clone(), cause };
         let text = serde_json::to_vec(self).map_err(|cause| failed(cause.into()))?;
         fs::write(&path, text).map_err(failed)
     }
 
     /// Reads the manifest from an image directory. Fails if it is missing, malformed or has an unsupported
     /// format version.
-    pub fn read(images: &Path) -> Result<Self, ManifestError> {
-        let path = images.join(NAME);
-        let text = fs::read(&path).map_err(|cause| ManifestError::Read { path: path.clone(), cause })?;
+    pub fn read(images: &Path) -> Result<Self, DumpManifestError> {
+        let path = images.join(MANIFEST_FILE);
+        let text = fs::read(&path).map_err(|cause| DumpManifestError::Read { path: path.clone(), cause })?;
         let manifest: Self = serde_json::from_slice(&text)
-            .map_err(|cause| ManifestError::Parse { path: path.clone(), cause })?;
-        if manifest.format != FORMAT {
-            return Err(ManifestError::Format { path, found: manifest.format });
+            .map_err(|cause| DumpManifestError::Parse { path: path.clone(), cause })?;
+        if manifest.format != FORMAT_VERSION {
+            return Err(DumpManifestError::Format { path, found: manifest.format });
         }
         Ok(manifest)
     }
@@ -107,11 +110,11 @@ impl Manifest {
     pub fn check_mounts<'a>(
         &self,
         provided: impl IntoIterator<Item = &'a Path>,
-    ) -> Result<(), ManifestError> {
+    ) -> Result<(), DumpManifestError> {
         let provided: BTreeSet<&Path> = provided.into_iter().collect();
         match self.mounts.iter().find(|path| !provided.contains(path.as_path())) {
             None => Ok(()),
-            Some(path) => Err(ManifestError::MountMissing { path: path.clone() }),
+            Some(path) => Err(DumpManifestError::MountMissing { path: path.clone() }),
         }
     }
 }
@@ -156,15 +159,16 @@ mod tests {
     }
 
     #[test]
-    fn mount_keys_are_plain_and_distinct() {
+    fn mount_keys_are_escaped_and_distinct() {
         check_key("/dev/shm", "mount-dev-shm");
         check_key("/a]:b", "mount-a_5d_3ab");
         check_key("/a-b", "mount-a_2db");
     }
 
     #[test]
-    fn a_missing_mount_is_named() {
-        let manifest = Manifest::new([None; 3], [PathBuf::from("/dev"), PathBuf::from("/data")], Vec::new());
+    fn reports_path_of_missing_mount() {
+        let manifest =
+            DumpManifest::new([None; 3], [PathBuf::from("/dev"), PathBuf::from("/data")], Vec::new());
         let provided = [Path::new("/dev"), Path::new("/more")];
         let error = manifest.check_mounts(provided).unwrap_err().to_string();
         assert!(error.contains("/data"), "{error}");

@@ -5,9 +5,9 @@
 //! container with a [`Blocker`] can't be migrated right now. Each blocker names the problem, the affected
 //! process and a remedy.
 //!
-//! - [`Report`], [`Blocker`]: the result of the checks
-//! - [`glance`], [`confirm`], [`inspect_frozen`]: rechecks for blockers that appeared during pre-copy
-//! - [`Needs`], [`Offer`]: what the container requires and what the target node has available
+//! - [`PreflightReport`], [`Blocker`]: the result of the checks
+//! - [`quick_inspect`], [`confirm_blockers`], [`inspect_frozen`]: rechecks for blockers that appeared during pre-copy
+//! - [`TargetRequirements`], [`TargetCapacity`]: what the container requires and what the target node has available
 //! - [`cpu`]: the CPU features that applications may depend on
 //! - [`diag`]: unaccepted connections, which must be checked again once the container is frozen
 
@@ -15,11 +15,11 @@ pub mod cpu;
 mod database;
 pub mod deferred;
 pub mod diag;
+mod evaluate;
 pub mod facts;
 mod frozen;
-mod judge;
+mod multi_container;
 mod report;
-mod several;
 mod target;
 pub mod zombies;
 
@@ -32,17 +32,17 @@ use std::{fs, io, thread};
 use thiserror::Error;
 
 use checkpoint_process::freezer::{Freezer, FreezerError};
-use diag::Waiting;
-use facts::{Facts, Process};
+use diag::AcceptQueue;
+use facts::{ContainerFacts, ProcessFacts};
 pub use frozen::inspect_frozen;
-pub use report::{Blocker, Condition, Name, Object, Report, Resource};
-pub use several::{are_connected, open_twice};
-pub use target::{Needs, Offer, free_bytes};
+pub use multi_container::{find_shared_open_file, have_unix_connection};
+pub use report::{Blocker, Name, PreflightReport, ProcessCondition, TargetResource, UnsupportedObject};
+pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 
 /// Number of consecutive scans that must find a blocker before it is reported.
-const LOOKS: u32 = 4;
+const SCAN_COUNT: u32 = 4;
 /// Delay between consecutive scans.
-const PAUSE: Duration = Duration::from_millis(20);
+const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error that prevented a container from being inspected.
 #[derive(Debug, Error)]
@@ -67,9 +67,9 @@ pub enum PreflightError {
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
-pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    lasting(|| {
-        if let Some(report) = without_main_thread(freezer)? {
+pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<PreflightReport, PreflightError> {
+    scan_repeatedly(|| {
+        if let Some(report) = check_exited_main_thread(freezer)? {
             return Ok(report);
         }
         let mut facts = gather(init, freezer)?;
@@ -79,117 +79,129 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Repor
 }
 
 /// Runs a single quick scan of a container that is about to be frozen, skipping memory usage, file locks held
-/// by outside processes and pending connections. The blockers found may be transient: see [`confirm`].
+/// by outside processes and pending connections. The blockers found may be transient: see [`confirm_blockers`].
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
-pub fn glance(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    without_main_thread(freezer)?.map_or_else(|| Ok(report(&gather(init, freezer)?, mounts)), Ok)
+pub fn quick_inspect(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+) -> Result<PreflightReport, PreflightError> {
+    check_exited_main_thread(freezer)?.map_or_else(|| Ok(report(&gather(init, freezer)?, mounts)), Ok)
 }
 
-fn without_main_thread(freezer: &Freezer) -> Result<Option<Report>, PreflightError> {
+fn check_exited_main_thread(freezer: &Freezer) -> Result<Option<PreflightReport>, PreflightError> {
     let found = zombies::with_threads(&freezer.pids()?);
-    Ok(found.map(|blocker| Report { blockers: vec![blocker], ..Report::default() }))
+    Ok(found.map(|blocker| PreflightReport { blockers: vec![blocker], ..PreflightReport::default() }))
 }
 
-/// Repeats [`glance`] and reports only the blockers that persist.
+/// Repeats [`quick_inspect`] and reports only the blockers that persist.
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
-pub fn confirm(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    lasting(|| glance(init, freezer, mounts))
+pub fn confirm_blockers(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+) -> Result<PreflightReport, PreflightError> {
+    scan_repeatedly(|| quick_inspect(init, freezer, mounts))
 }
 
 /// Scans repeatedly and reports only the blockers that every scan found.
-fn lasting(look: impl Fn() -> Result<Report, PreflightError>) -> Result<Report, PreflightError> {
-    let mut report = look()?;
-    for _look in 1..LOOKS {
+fn scan_repeatedly(
+    scan: impl Fn() -> Result<PreflightReport, PreflightError>,
+) -> Result<PreflightReport, PreflightError> {
+    let mut report = scan()?;
+    for _scan in 1..SCAN_COUNT {
         if report.blockers.is_empty() {
             break;
         }
-        thread::sleep(PAUSE);
-        let again = look()?;
-        let stays = |blocker: &Blocker| report.blockers.iter().any(|before| before.is_still(blocker));
-        report =
-            Report { blockers: again.blockers.iter().filter(|now| stays(now)).cloned().collect(), ..again };
+        thread::sleep(SCAN_INTERVAL);
+        let again = scan()?;
+        let stays = |blocker: &Blocker| report.blockers.iter().any(|before| before.is_same_as(blocker));
+        report = PreflightReport {
+            blockers: again.blockers.iter().filter(|now| stays(now)).cloned().collect(),
+            ..again
+        };
     }
     Ok(report)
 }
 
-fn report(facts: &Facts, mounts: &[PathBuf]) -> Report {
-    let sum = |of: fn(&Process) -> u64| facts.processes.iter().map(of).sum();
-    let mut blockers = judge::judge(facts, mounts);
+fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
+    let sum = |of: fn(&ProcessFacts) -> u64| facts.processes.iter().map(of).sum();
+    let mut blockers = evaluate::find_blockers(facts, mounts);
     blockers.extend(zombies::unrestorable(facts.processes.iter().map(|process| process.pid)));
-    blockers.extend(of_terminals(&facts.processes));
+    blockers.extend(terminal_blockers(&facts.processes));
     let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
-    Report {
+    PreflightReport {
         blockers,
         processes: facts.processes.len(),
         resident_bytes: sum(|process| process.memory.total()),
-        shared_bytes: sum(|process| process.memory.nameless_bytes),
+        shared_bytes: sum(|process| process.memory.anon_shared_bytes),
         huge_bytes: sum(|process| process.huge_bytes),
-        ghost_bytes: judge::ghost_bytes(&facts.processes),
+        ghost_bytes: evaluate::ghost_bytes(&facts.processes),
         bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
-        deferring: descriptors.filter_map(|fd| Some(fd.deferring?.port)).collect(),
+        defer_accept_ports: descriptors.filter_map(|fd| Some(fd.defer_accept?.port)).collect(),
     }
 }
 
-fn of_terminals(processes: &[Process]) -> Vec<Blocker> {
-    let read = |process: &Process| {
+fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
+    let read = |process: &ProcessFacts| {
         let open = process.descriptors.iter().filter(|fd| terminals::is_terminal(&fd.link));
-        terminals::Process::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>()).ok()
+        terminals::ProcessTerminals::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>()).ok()
     };
     let blockers = terminals::blockers(&processes.iter().filter_map(read).collect::<Vec<_>>());
-    blockers.into_iter().map(|(process, obstacle)| Blocker::Terminal { process, obstacle }).collect()
+    blockers.into_iter().map(|(process, blocker)| Blocker::Terminal { process, problem: blocker }).collect()
 }
 
-fn gather(init: i32, freezer: &Freezer) -> Result<Facts, PreflightError> {
+fn gather(init: i32, freezer: &Freezer) -> Result<ContainerFacts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
     let pids = freezer.pids()?;
-    let mut budget = facts::Budget::default();
+    let mut budget = facts::MemoryBudget::default();
     let first = facts::process(init, &mut budget).map_err(failed)?;
     // Skip processes that have exited since they were listed.
     let process =
         |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid, &mut budget).ok() };
     let processes = pids.iter().filter_map(process).collect();
     budget.check().map_err(failed)?;
-    Ok(Facts {
+    Ok(ContainerFacts {
         processes,
         init: first,
         root: fs::read_link(format!("/proc/{init}/root")).map_err(failed)?,
-        sharing: vfork::sharing_for_good(&pids),
+        sharing: vfork::sharing_permanently(&pids),
         mounts: facts::mounts(init).map_err(failed)?,
         unix: diag::unix_sockets(init).map_err(failed)?,
         half_open: BTreeSet::new(),
-        cut_short: BTreeSet::new(),
+        closed_peer_inodes: BTreeSet::new(),
         waiting: Vec::new(),
         locks: Vec::new(),
         limit_bytes: None,
     })
 }
 
-/// Adds the expensive facts that [`glance`] skips.
-fn add_slow_facts(facts: &mut Facts, freezer: &Freezer) -> io::Result<()> {
+/// Adds the expensive facts that [`quick_inspect`] skips.
+fn add_slow_facts(facts: &mut ContainerFacts, freezer: &Freezer) -> io::Result<()> {
     let init = facts.init.pid;
     facts.locks = facts::locks()?;
     facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
     facts.limit_bytes = facts::limit(init, freezer.dir())?;
     facts.half_open = diag::half_open_ports(init)?;
-    let handshakes = diag::handshakes(init)?;
-    facts.cut_short = handshakes.cut_short;
-    facts.waiting = still_waiting(init, handshakes.waiting)?;
+    let handshakes = diag::pending_sockets(init)?;
+    facts.closed_peer_inodes = handshakes.closed_peer_inodes;
+    facts.waiting = stalled_listeners(init, handshakes.waiting)?;
     Ok(())
 }
 
 /// Returns the listeners whose accept queue holds the same connections in every scan. A single scan isn't
 /// enough, because a busy server always has some connections queued.
-fn still_waiting(init: i32, mut waiting: Vec<Waiting>) -> io::Result<Vec<Waiting>> {
+fn stalled_listeners(init: i32, mut waiting: Vec<AcceptQueue>) -> io::Result<Vec<AcceptQueue>> {
     if waiting.is_empty() {
         return Ok(waiting);
     }
     let mut clients = diag::not_accepted(init)?;
-    for _look in 1..LOOKS {
-        thread::sleep(PAUSE);
+    for _scan in 1..SCAN_COUNT {
+        thread::sleep(SCAN_INTERVAL);
         clients = &clients & &diag::not_accepted(init)?;
     }
     for listener in &mut waiting {

@@ -1,14 +1,14 @@
 //! What to dump or restore, and the limits that a restored container must keep.
 
 use crate::manifest::StdioPipes;
-use checkpoint_criu::Shares;
+use checkpoint_criu::SharedNamespaces;
 use checkpoint_process::freezer::Freezer;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// Maximum size of a deleted but still open file (a ghost file) that CRIU stores in the images.
-pub const GHOST_BYTES: u32 = 256 << 20;
+pub const GHOST_FILE_BYTES_MAX: u32 = 256 << 20;
 
 /// Which container to dump, and where to put the images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,10 +26,10 @@ pub struct DumpSpec {
     /// Inode numbers of the stdio pipes that the shim holds.
     pub stdio: StdioPipes,
     /// How much CRIU logs.
-    pub log_level: LogLevel,
+    pub log_level: CriuLogLevel,
     /// The namespaces that the container shares with its task's main container. `None` for the main container
     /// itself.
-    pub shares: Option<Shares>,
+    pub shares: Option<SharedNamespaces>,
     /// Whether to store checksums of all memory with the images, for the restore to verify.
     pub checksums: bool,
 }
@@ -37,7 +37,7 @@ pub struct DumpSpec {
 /// The verbosity of CRIU's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum LogLevel {
+pub enum CriuLogLevel {
     /// CRIU logs warnings and errors.
     #[default]
     Errors,
@@ -45,7 +45,7 @@ pub enum LogLevel {
     Everything,
 }
 
-impl LogLevel {
+impl CriuLogLevel {
     pub fn number(self) -> i32 {
         match self {
             Self::Errors => 2,
@@ -70,14 +70,14 @@ pub struct RestoreSpec {
     pub cgroups: Vec<PathBuf>,
     /// The privileges that the container may have; images that request more are rejected. `None` skips image
     /// validation, which is safe only for images that never left this machine.
-    pub grant: Option<Grant>,
+    pub security_context: Option<RestoreSecurityContext>,
     /// How much CRIU logs.
-    pub log_level: LogLevel,
-    pub connections: Connections,
+    pub log_level: CriuLogLevel,
+    pub connections: TcpRestoreMode,
     /// How much of the restored container is verified.
-    pub verify: Verify,
-    /// The namespaces shared with the task's main container. See [`Prepared::beside`].
-    pub shares: Option<Shares>,
+    pub verify: VerifyMode,
+    /// The namespaces shared with the task's main container. See [`Prepared::set_main_init`].
+    pub shares: Option<SharedNamespaces>,
 }
 
 /// An external mount of a restored container.
@@ -93,7 +93,7 @@ pub struct MountSource {
 /// How a restore handles TCP connections that were open when the container was dumped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Connections {
+pub enum TcpRestoreMode {
     /// Resume the connections, which have been idle since the dump.
     #[default]
     Keep,
@@ -104,7 +104,7 @@ pub enum Connections {
 /// How thoroughly a restored container is verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verify {
+pub enum VerifyMode {
     /// The container must match the source's snapshot and be confined to its sandbox.
     #[default]
     Everything,
@@ -118,7 +118,7 @@ pub enum Verify {
 /// The privileges that this node allows a restored container, in addition to the mounts in its
 /// [`RestoreSpec`]. Must never be derived from data sent by the source node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct RestoreSecurityContext {
     /// The lines of `uid_map` and `gid_map`: first container ID, first host ID and count.
     pub ids: Vec<[u32; 3]>,
     /// Bitmask of the capabilities that a process may have.

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Scans cover private anonymous memory, including stacks and heaps, and anonymous shared memory
-//! ([`shared`]). In a migration ([`Tracker::with_files`]) they also cover copy-on-write pages in private file
-//! mappings. Dray transfers this memory itself and excludes it from the CRIU dump ([`crate::withhold`]). CRIU
+//! ([`shared`]). In a migration ([`DirtyPageTracker::with_files`]) they also cover copy-on-write pages in private file
+//! mappings. Dray transfers this memory itself and excludes it from the CRIU dump ([`crate::exclude`]). CRIU
 //! dumps the rest, such as huge pages.
 //!
 //! **A page counts as dirty unless it is known to be clean.** The kernel tracks writes for each registered
@@ -35,23 +35,23 @@ mod engine;
 mod entries;
 mod frames;
 pub mod maps;
+mod page_checksums;
 mod pagemap;
 pub mod process;
 mod read;
 mod shared;
-mod sums;
 mod track;
 mod tracked;
 
-pub use read::{PageBatch, Read, ReadError, read_pages};
+pub use read::{PageBatch, PageReadError, PageReadOutcome, read_pages};
 
 /// Maps the container PID of each process in a container to its host PID.
 pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> {
     let mut found = BTreeMap::new();
     for pid in freezer.pids()? {
-        match process::number_inside(pid) {
+        match process::container_pid(pid) {
             Ok(inside) => found.extend(inside.map(|inside| (inside, pid))),
-            Err(cause) if read::is_of_ended(&cause) => {}
+            Err(cause) if read::is_process_gone(&cause) => {}
             Err(cause) => {
                 return Err(FreezerError::Read { path: format!("/proc/{pid}/status").into(), cause });
             }
@@ -62,7 +62,7 @@ pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> 
 
 /// The kernel mechanism used to detect dirty pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Engine {
+pub enum TrackingEngine {
     /// Asynchronous userfaultfd write protection (Linux 6.7).
     WriteProtect,
     /// Soft-dirty bits. Each scan stops a process while its bits are read and cleared.
@@ -74,27 +74,27 @@ pub enum Engine {
 /// Tracks the dirty pages of one container. Dropping the tracker removes all tracking state from the
 /// container.
 #[derive(Debug)]
-pub struct Tracker {
-    engine: Engine,
+pub struct DirtyPageTracker {
+    engine: TrackingEngine,
     freezer: Freezer,
     /// Whether copy-on-write pages in private file mappings are tracked.
     with_files: bool,
-    tracked: BTreeMap<i32, tracked::Tracked>,
+    tracked: BTreeMap<i32, tracked::TrackedProcess>,
     /// Container PIDs of the processes that have exited since the last completed scan.
-    ended: Vec<u32>,
-    shared: shared::Shared,
+    exited: Vec<u32>,
+    shared: shared::SharedMemory,
 }
 
 /// The result of a dirty-page scan of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Scan {
+pub struct MemoryScan {
     /// The processes whose memory Dray transfers itself, outside of CRIU.
     pub processes: Vec<ProcessScan>,
     /// Container PIDs of processes from the previous scan whose memory Dray no longer transfers, usually
     /// because they exited.
-    pub ended: Vec<u32>,
+    pub exited: Vec<u32>,
     /// Time spent comparing shared memory. The comparison takes equally long during the freeze.
-    pub compared_in: Duration,
+    pub compare_time: Duration,
     /// Whether the container was frozen during the scan.
     is_exact: bool,
 }
@@ -135,7 +135,7 @@ impl ProcessScan {
     /// Returns the pages in `there` (those on the target) that the source no longer has, and that the target
     /// must discard. Some may be sent again later, which is harmless.
     #[must_use]
-    pub fn dropped(&self, there: &Ranges) -> Ranges {
-        there.subtract(&self.present)
+    pub fn dropped(&self, on_target: &Ranges) -> Ranges {
+        on_target.subtract(&self.present)
     }
 }

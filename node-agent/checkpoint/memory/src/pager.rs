@@ -53,37 +53,37 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::dirty::process::number_inside;
-use crate::pages::{SealedStore, TakenProcess, UnsealError};
+use crate::dirty::process::container_pid;
+use crate::pages::{ProcessPages, SealedStore, UnsealError};
 use checkpoint_process::error::chain;
-use checkpoint_process::sys::fork::{Forked, exit_now, fork_sharing_descriptors, leave};
+use checkpoint_process::sys::fork::{Forked, exit_now, fork_sharing_descriptors, hand_over};
 
-use absent::Absent;
+use absent::AbsentPages;
 pub use attach::AttachError;
-use attach::{Attached, Process};
+use attach::{Attached, RestoredProcess};
 use fetch::Fetcher;
 pub use serve::ServeError;
-use serve::{Server, Tally};
+use serve::{FaultServer, PagerStats};
 
-/// Maximum size of an encoded [`Report`].
-const REPORT_BYTES: usize = 4096;
+/// Maximum size of an encoded [`PagerReport`].
+const REPORT_BYTES_MAX: usize = 4096;
 
 /// File descriptors reserved for the shim, regardless of the number of processes. The shim needs them to
 /// accept agent connections, without which missing pages would never arrive.
-const SPARED: u64 = 64;
+const SHIM_RESERVED_FDS: u64 = 64;
 
 /// A handle to a running pager process, held by the process that started it.
 #[derive(Debug)]
 pub struct Pager {
     process: OwnedFd,
     reports: OwnedFd,
-    over: bool,
+    finished: bool,
 }
 
 /// A status report from the pager to the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "kebab-case")]
-pub enum Report {
+pub enum PagerReport {
     /// The pager is handling the page faults of all processes, so the container may run.
     Ready,
     /// All memory is filled and the pager has exited.
@@ -96,15 +96,13 @@ pub enum Report {
         ms: u64,
     },
     /// The pager has failed and exited. The container must not start or continue running.
-    Failed {
-        message: String,
-    },
+    Failed { message: String },
 }
 
 /// The pager process couldn't be started.
 #[derive(Debug, Error)]
 #[error("failed to start the pager")]
-pub struct StartError(#[source] io::Error);
+pub struct PagerStartError(#[source] io::Error);
 
 /// A fatal error in the pager process.
 #[derive(Debug, Error)]
@@ -124,22 +122,22 @@ impl Pager {
     /// processes without stored memory. The caller must be single-threaded.
     ///
     /// # Errors
-    /// Fails only if the pager process can't be created. All later failures arrive as a [`Report`].
-    pub fn start(store: SealedStore, pids: Vec<i32>) -> Result<Self, StartError> {
+    /// Fails only if the pager process can't be created. All later failures arrive as a [`PagerReport`].
+    pub fn start(store: SealedStore, pids: Vec<i32>) -> Result<Self, PagerStartError> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (reports, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
-            .map_err(|errno| StartError(errno.into()))?;
-        match fork_sharing_descriptors().map_err(StartError)? {
+            .map_err(|errno| PagerStartError(errno.into()))?;
+        match fork_sharing_descriptors().map_err(PagerStartError)? {
             Forked::Child => {
                 // The child must not return, because the stack frames above belong to the parent.
-                let ended = catch_unwind(AssertUnwindSafe(|| work(store, &pids, &theirs)));
+                let ended = catch_unwind(AssertUnwindSafe(|| run_pager(store, &pids, &theirs)));
                 drop(theirs);
                 exit_now(i32::from(ended.is_err()))
             }
             Forked::Parent(process) => {
                 // The descriptor table is shared, and the child owns and closes these descriptors.
                 std::mem::forget((store, theirs));
-                Ok(Self { process, reports, over: false })
+                Ok(Self { process, reports, finished: false })
             }
         }
     }
@@ -149,9 +147,9 @@ impl Pager {
     ///
     /// # Errors
     /// Fails if the pager has exited.
-    pub fn connect(&self, line: OwnedFd) -> io::Result<()> {
+    pub fn connect(&self, connection: OwnedFd) -> io::Result<()> {
         // If the send fails, the descriptor stays open until the shared descriptor table is closed.
-        send(&self.reports, &leave(line).to_ne_bytes(), SendFlags::NOSIGNAL)?;
+        send(&self.reports, &hand_over(connection).to_ne_bytes(), SendFlags::NOSIGNAL)?;
         Ok(())
     }
 
@@ -162,99 +160,101 @@ impl Pager {
     }
 
     /// Returns the next report without blocking. `Filled` or `Failed` is the last one.
-    pub fn report(&mut self) -> Option<Report> {
-        if self.over {
+    pub fn report(&mut self) -> Option<PagerReport> {
+        if self.finished {
             return None;
         }
         // Check for exit first, so that a report sent just before exiting isn't missed.
-        let ended = self.has_ended();
+        let ended = self.has_exited();
         let report = match self.receive() {
             None if !ended => return None,
-            None => Report::Failed { message: "the pager was killed".to_owned() },
+            None => PagerReport::Failed { message: "the pager was killed".to_owned() },
             Some(report) => report,
         };
-        if report != Report::Ready {
-            self.over = true;
+        if report != PagerReport::Ready {
+            self.finished = true;
             // The pager exits after its final report, and nobody else reaps it.
             let _ended = waitid(WaitId::PidFd(self.process.as_fd()), WaitIdOptions::EXITED);
         }
         Some(report)
     }
 
-    fn has_ended(&self) -> bool {
+    fn has_exited(&self) -> bool {
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
     }
 
-    fn receive(&self) -> Option<Report> {
-        let mut bytes = [0; REPORT_BYTES];
+    fn receive(&self) -> Option<PagerReport> {
+        let mut bytes = [0; REPORT_BYTES_MAX];
         let (length, _) = recv(&self.reports, &mut bytes, RecvFlags::DONTWAIT).ok()?;
         serde_json::from_slice(bytes.get(..length)?).ok()
     }
 }
 
 /// The main function of the forked pager process.
-fn work(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
+fn run_pager(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
     // The name only serves `ps` and similar tools, so failure is harmless.
     let _named = nix::sys::prctl::set_name(c"dray-pager");
-    spare_descriptors();
-    let report = fill(store, pids, reports).unwrap_or_else(|error| Report::Failed { message: chain(&error) });
-    say(reports, &report);
+    reserve_shim_descriptors();
+    let report =
+        fill(store, pids, reports).unwrap_or_else(|error| PagerReport::Failed { message: chain(&error) });
+    send_report(reports, &report);
 }
 
 /// Lowers the pager's `RLIMIT_NOFILE` to reserve descriptors for the shim. The two share a descriptor table,
 /// but not the limit.
-fn spare_descriptors() {
+fn reserve_shim_descriptors() {
     let limit = getrlimit(Resource::Nofile);
-    let current = limit.current.map(|all| all - SPARED.min(all / 2));
+    let current = limit.current.map(|all| all - SHIM_RESERVED_FDS.min(all / 2));
     // Best effort: on failure, the shim merely has fewer descriptors available.
     let _spared = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
 }
 
-fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<Report, PagerError> {
+fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<PagerReport, PagerError> {
     // Drop the server only once no page is missing: closing its userfaultfds would turn missing pages into
     // zeros.
     let mut server = ManuallyDrop::new(attach(store, pids, reports)?);
-    say(reports, &Report::Ready);
+    send_report(reports, &PagerReport::Ready);
     let begun = Instant::now();
-    let Tally { pages, faults } = server.run()?;
+    let PagerStats { pages, faults } = server.run()?;
     let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     drop(ManuallyDrop::into_inner(server));
-    Ok(Report::Filled { pages, faults, ms })
+    Ok(PagerReport::Filled { pages, faults, ms })
 }
 
 /// Takes over the page faults of all restored processes, before any of them runs.
-fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Server<'a>, PagerError> {
-    let mut store = store.take()?;
+fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<FaultServer<'a>, PagerError> {
+    let mut store = store.unseal()?;
     let device =
         File::options().read(true).write(true).open("/dev/userfaultfd").map_err(PagerError::Device)?;
-    let number = |pid: i32| number_inside(pid).ok().flatten();
+    let number = |pid: i32| container_pid(pid).ok().flatten();
     let processes: BTreeMap<u32, i32> = pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
-    let mut fetcher = Fetcher::new(Absent::of(&store.processes), shim);
+    let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
     let mut attached = Vec::new();
     for (number, stored) in std::mem::take(&mut store.processes) {
         let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
-        let process = Process { number, pid };
+        let process = RestoredProcess { container_pid: number, pid };
         attached.push((process, process.attach(device.as_fd(), &stored)?, stored));
     }
-    let hasty = |(_, attached, stored): &(Process, Attached, TakenProcess)| {
-        let extents = attached.at_once.iter().flat_map(|span| stored.pages.within(span));
+    let eager_extents = |(_, attached, stored): &(RestoredProcess, Attached, ProcessPages)| {
+        let extents = attached.eager.iter().flat_map(|span| stored.pages.within(span));
         extents.collect::<Vec<_>>()
     };
-    fetcher.fetch(&store, &attached.iter().flat_map(hasty).collect::<Vec<_>>())?;
-    let complete = |(process, attached, stored): (Process, _, _)| process.complete(attached, &stored, &store);
+    fetcher.fetch(&store, &attached.iter().flat_map(eager_extents).collect::<Vec<_>>())?;
+    let complete =
+        |(process, attached, stored): (RestoredProcess, _, _)| process.complete(attached, &stored, &store);
     let spaces = attached.into_iter().map(complete).collect::<Result<_, _>>()?;
     let open = |pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok();
     let processes = pids.iter().filter_map(|pid| open(*pid)).collect();
-    Ok(Server::new(store, fetcher, spaces, processes))
+    Ok(FaultServer::new(store, fetcher, spaces, processes))
 }
 
-fn say(reports: &OwnedFd, report: &Report) {
+fn send_report(reports: &OwnedFd, report: &PagerReport) {
     let mut bytes = serde_json::to_vec(report).unwrap_or_default();
-    if bytes.len() > REPORT_BYTES {
+    if bytes.len() > REPORT_BYTES_MAX {
         let message = "failed to fill memory (error message too long to report)".to_owned();
-        bytes = serde_json::to_vec(&Report::Failed { message }).unwrap_or_default();
+        bytes = serde_json::to_vec(&PagerReport::Failed { message }).unwrap_or_default();
     }
     // If the send fails, the shim is gone and so is the container.
-    let _heard = send(reports, &bytes, SendFlags::NOSIGNAL);
+    let _sent = send(reports, &bytes, SendFlags::NOSIGNAL);
 }

@@ -29,8 +29,8 @@ use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
 use backing::Backing;
 pub use extents::{Extent, Extents};
-pub use sealed::{SealedStore, Taken, TakenProcess, UnsealError};
-use slots::{Room, Slots};
+pub use sealed::{ProcessPages, SealedStore, UnsealError, UnsealedStore};
+use slots::{Slot, SlotAllocator};
 
 /// The end of the user address space (x86-64 with 4-level page tables).
 const ADDRESS_END: u64 = 1 << 47;
@@ -40,31 +40,31 @@ const PROCESSES_MAX: usize = 1 << 16;
 
 /// Maximum number of ranges excluded from the CRIU dump, summed over all processes. At this limit the index
 /// takes 64 MiB.
-const CARRIED_MAX: usize = 4 << 20;
+const EXCLUDED_RANGES_MAX: usize = 4 << 20;
 
 /// Holds the received memory pages of one container's processes on the migration target.
 #[derive(Debug)]
-pub struct Store {
+pub struct PageStore {
     spill_dir: PathBuf,
     backing: Backing,
-    slots: Slots,
-    processes: BTreeMap<u32, Stored>,
+    slots: SlotAllocator,
+    processes: BTreeMap<u32, StoredProcess>,
     /// Total number of ranges excluded from the CRIU dump, over all processes.
-    carried: usize,
+    excluded_count: usize,
 }
 
 /// The stored pages of one process.
 #[derive(Debug, Default)]
-struct Stored {
+struct StoredProcess {
     pages: Extents,
     /// The pages that have slots, but whose content hasn't arrived yet.
     missing: Ranges,
-    carried: Ranges,
+    excluded: Ranges,
 }
 
-/// An error from a [`Store`] operation. After a failed write, the content of the affected pages is undefined.
+/// An error from a [`PageStore`] operation. After a failed write, the content of the affected pages is undefined.
 #[derive(Debug, Error)]
-pub enum StoreError {
+pub enum PageStoreError {
     /// The memfd or the spill file couldn't be created.
     #[error("failed to create the page store (spill directory {dir})")]
     Create {
@@ -74,19 +74,20 @@ pub enum StoreError {
         cause: io::Error,
     },
     /// The range isn't page-aligned, or lies outside the user address space.
-    #[error("invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the user address space")]
-    Address {
-        address: u64,
-        bytes: usize,
-    },
+    #[error(
+        "invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the user address space"
+    )]
+    Address { address: u64, bytes: usize },
     #[error("failed to write to the page store")]
     Write(#[source] io::Error),
     #[error("page store exceeds the limit of {PROCESSES_MAX} processes")]
     Processes,
-    #[error("memory excluded from the CRIU dump exceeds the limit of {CARRIED_MAX} ranges")]
+    #[error("memory excluded from the CRIU dump exceeds the limit of {EXCLUDED_RANGES_MAX} ranges")]
     Ranges,
-    /// A stored page lies outside the ranges set with [`Store::set_carried`].
-    #[error("process {process} has stored pages at {address:#x}, outside the memory excluded from the CRIU dump")]
+    /// A stored page lies outside the ranges set with [`PageStore::set_excluded`].
+    #[error(
+        "process {process} has stored pages at {address:#x}, outside the memory excluded from the CRIU dump"
+    )]
     Stray {
         /// PID in the container.
         process: u32,
@@ -95,62 +96,69 @@ pub enum StoreError {
     },
 }
 
-impl Store {
+impl PageStore {
     /// Creates an empty store that keeps up to `memory_bytes` in memory, and the rest in an unlinked file in
     /// `spill_dir`.
-    pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, StoreError> {
+    pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, PageStoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
-            .map_err(|cause| StoreError::Create { dir: spill_dir.to_owned(), cause })?;
+            .map_err(|cause| PageStoreError::Create { dir: spill_dir.to_owned(), cause })?;
         let spill_dir = spill_dir.to_owned();
-        Ok(Self { spill_dir, backing, slots: Slots::default(), processes: BTreeMap::new(), carried: 0 })
+        Ok(Self {
+            spill_dir,
+            backing,
+            slots: SlotAllocator::default(),
+            processes: BTreeMap::new(),
+            excluded_count: 0,
+        })
     }
 
     /// Fails if adding `process` would exceed [`PROCESSES_MAX`].
-    fn admit(&self, process: u32) -> Result<(), StoreError> {
+    fn check_process_limit(&self, process: u32) -> Result<(), PageStoreError> {
         let fits = self.processes.len() < PROCESSES_MAX || self.processes.contains_key(&process);
-        if fits { Ok(()) } else { Err(StoreError::Processes) }
+        if fits { Ok(()) } else { Err(PageStoreError::Processes) }
     }
 
     /// Stores whole pages of `process` at `address`, replacing any earlier copies.
     ///
     /// # Errors
     /// Fails if the range isn't page-aligned, or the store runs out of space.
-    pub fn write(&mut self, process: u32, address: u64, pages: &[u8]) -> Result<(), StoreError> {
+    pub fn write(&mut self, process: u32, address: u64, pages: &[u8]) -> Result<(), PageStoreError> {
         let span = pages_at(address, pages.len())?;
-        self.admit(process)?;
-        let Stored { pages: stored, missing: awaited, .. } = self.processes.entry(process).or_default();
+        self.check_process_limit(process)?;
+        let StoredProcess { pages: stored, missing: awaited, .. } =
+            self.processes.entry(process).or_default();
         awaited.remove(span);
         let known: Vec<Extent> = stored.within(span).collect();
         let known_spans: Ranges = known.iter().map(|extent| extent.span).collect();
         let unknown = Ranges::from_iter([span]).subtract(&known_spans);
         let mut fresh = Vec::new();
         for gap in unknown.iter() {
-            fresh.extend(place(gap, self.slots.take(gap.bytes())));
+            fresh.extend(assign_slots(gap, self.slots.allocate(gap.bytes())));
         }
         self.backing
-            .reach(self.slots.end(), &self.spill_dir)
-            .map_err(|cause| StoreError::Create { dir: self.spill_dir.clone(), cause })?;
+            .ensure_capacity(self.slots.end(), &self.spill_dir)
+            .map_err(|cause| PageStoreError::Create { dir: self.spill_dir.clone(), cause })?;
         fresh.iter().for_each(|extent| stored.insert(*extent));
         for extent in known.into_iter().chain(fresh) {
             let bytes = &pages[within(span, extent.span)];
-            self.backing.write(extent.offset, bytes).map_err(StoreError::Write)?;
+            self.backing.write(extent.offset, bytes).map_err(PageStoreError::Write)?;
         }
         Ok(())
     }
 
     /// Reserves slots for pages of `process` whose content will be fetched after the restore (post-copy).
-    pub fn miss(&mut self, process: u32, pages: &Ranges) -> Result<(), StoreError> {
-        self.admit(process)?;
+    pub fn mark_missing(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
+        self.check_process_limit(process)?;
         self.drop_pages(process, pages);
         let stored = self.processes.entry(process).or_default();
         for span in pages.iter() {
-            let rooms = self.slots.take(span.bytes());
-            place(span, rooms).into_iter().for_each(|extent| stored.pages.insert(extent));
+            let slots = self.slots.allocate(span.bytes());
+            assign_slots(span, slots).into_iter().for_each(|extent| stored.pages.insert(extent));
         }
         stored.missing = stored.missing.union(pages);
         self.backing
-            .reach(self.slots.end(), &self.spill_dir)
-            .map_err(|cause| StoreError::Create { dir: self.spill_dir.clone(), cause })
+            .ensure_capacity(self.slots.end(), &self.spill_dir)
+            .map_err(|cause| PageStoreError::Create { dir: self.spill_dir.clone(), cause })
     }
 
     /// Discards `pages` of `process`. Pages that aren't stored are ignored.
@@ -158,15 +166,15 @@ impl Store {
         let Some(stored) = self.processes.get_mut(&process) else { return };
         stored.missing = stored.missing.subtract(pages);
         for extent in pages.iter().flat_map(|span| stored.pages.remove(span)).collect::<Vec<_>>() {
-            self.slots.give(room_of(extent));
+            self.slots.release(slot_of(extent));
         }
     }
 
     /// Discards everything stored for `process`.
-    pub fn forget(&mut self, process: u32) {
+    pub fn remove_process(&mut self, process: u32) {
         let Some(stored) = self.processes.remove(&process) else { return };
-        self.carried -= stored.carried.iter().len();
-        stored.pages.iter().for_each(|extent| self.slots.give(room_of(extent)));
+        self.excluded_count -= stored.excluded.iter().len();
+        stored.pages.iter().for_each(|extent| self.slots.release(slot_of(extent)));
     }
 
     /// Sets the address ranges of `process` that were excluded from the CRIU dump and are restored only from
@@ -174,12 +182,12 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the total number of ranges exceeds the store's limit.
-    pub fn set_carried(&mut self, process: u32, carried: Ranges) -> Result<(), StoreError> {
-        self.admit(process)?;
+    pub fn set_excluded(&mut self, process: u32, excluded: Ranges) -> Result<(), PageStoreError> {
+        self.check_process_limit(process)?;
         let stored = self.processes.entry(process).or_default();
-        self.carried = self.carried - stored.carried.iter().len() + carried.iter().len();
-        stored.carried = carried;
-        if self.carried <= CARRIED_MAX { Ok(()) } else { Err(StoreError::Ranges) }
+        self.excluded_count = self.excluded_count - stored.excluded.iter().len() + excluded.iter().len();
+        stored.excluded = excluded;
+        if self.excluded_count <= EXCLUDED_RANGES_MAX { Ok(()) } else { Err(PageStoreError::Ranges) }
     }
 
     /// Returns the total size of the stored pages.
@@ -196,23 +204,23 @@ impl Store {
     /// Finalizes the store, so that it can be passed to the pager.
     ///
     /// # Errors
-    /// Fails if a stored page lies outside the ranges set with [`Store::set_carried`], or the index can't be
+    /// Fails if a stored page lies outside the ranges set with [`PageStore::set_excluded`], or the index can't be
     /// written.
-    pub fn seal(self) -> Result<SealedStore, StoreError> {
+    pub fn seal(self) -> Result<SealedStore, PageStoreError> {
         for (process, stored) in &self.processes {
             let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
-            if let Some(stray) = pages.subtract(&stored.carried).iter().next() {
-                return Err(StoreError::Stray { process: *process, address: stray.start });
+            if let Some(stray) = pages.subtract(&stored.excluded).iter().next() {
+                return Err(PageStoreError::Stray { process: *process, address: stray.start });
             }
         }
         // Truncate unused space at the end, so that reading from it fails.
-        self.backing.truncate(self.slots.end()).map_err(StoreError::Write)?;
-        SealedStore::new(self.backing, &self.processes).map_err(StoreError::Write)
+        self.backing.truncate(self.slots.end()).map_err(PageStoreError::Write)?;
+        SealedStore::new(self.backing, &self.processes).map_err(PageStoreError::Write)
     }
 }
 
-fn pages_at(address: u64, bytes: usize) -> Result<Span, StoreError> {
-    let wrong = || StoreError::Address { address, bytes };
+fn pages_at(address: u64, bytes: usize) -> Result<Span, PageStoreError> {
+    let wrong = || PageStoreError::Address { address, bytes };
     let length = u64::try_from(bytes).map_err(|_| wrong())?;
     let end = address.checked_add(length).filter(|end| *end <= ADDRESS_END).ok_or_else(wrong)?;
     let whole = address.is_multiple_of(PAGE_BYTES) && end.is_multiple_of(PAGE_BYTES);
@@ -220,22 +228,25 @@ fn pages_at(address: u64, bytes: usize) -> Result<Span, StoreError> {
 }
 
 /// Assigns the pages of `span` to slots of the same total size.
-fn place(span: Span, rooms: Vec<Room>) -> Vec<Extent> {
+fn assign_slots(span: Span, slots: Vec<Slot>) -> Vec<Extent> {
     let mut start = span.start;
-    let lay = |room: Room| {
-        let piece = Span { start, end: start + room.bytes };
+    let lay = |slot: Slot| {
+        let piece = Span { start, end: start + slot.bytes };
         start = piece.end;
-        Extent { span: piece, offset: room.offset }
+        Extent { span: piece, offset: slot.offset }
     };
-    rooms.into_iter().map(lay).collect()
+    slots.into_iter().map(lay).collect()
 }
 
-fn room_of(extent: Extent) -> Room {
-    Room { offset: extent.offset, bytes: extent.span.bytes() }
+fn slot_of(extent: Extent) -> Slot {
+    Slot { offset: extent.offset, bytes: extent.span.bytes() }
 }
 
 /// Returns the index range of `part` in a buffer that holds `whole`.
-#[expect(clippy::cast_possible_truncation, reason = "the offsets lie within a slice, and this crate is 64-bit only")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the offsets lie within a slice, and this crate is 64-bit only"
+)]
 fn within(whole: Span, part: Span) -> std::ops::Range<usize> {
     (part.start - whole.start) as usize..(part.end - whole.start) as usize
 }
@@ -249,38 +260,38 @@ mod tests {
 
     /// An operation on a store in the property test.
     #[derive(Debug, Clone)]
-    enum Step {
+    enum StoreOp {
         Write { process: u32, page: u64, marks: Vec<u8> },
         Drop { process: u32, page: u64, pages: u64 },
         Forget { process: u32 },
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
+    fn steps() -> impl Strategy<Value = Vec<StoreOp>> {
         let write = (0_u32..3, 0_u64..40, vec(any::<u8>(), 1..8));
         let step = prop_oneof![
-            6 => write.prop_map(|(process, page, marks)| Step::Write { process, page, marks }),
-            3 => (0_u32..3, 0_u64..40, 0_u64..12).prop_map(|(process, page, pages)| Step::Drop { process, page, pages }),
-            1 => (0_u32..3).prop_map(|process| Step::Forget { process }),
+            6 => write.prop_map(|(process, page, marks)| StoreOp::Write { process, page, marks }),
+            3 => (0_u32..3, 0_u64..40, 0_u64..12).prop_map(|(process, page, pages)| StoreOp::Drop { process, page, pages }),
+            1 => (0_u32..3).prop_map(|process| StoreOp::Forget { process }),
         ];
         vec(step, 0..50)
     }
 
     type Model = BTreeMap<(u32, u64), u8>;
 
-    fn perform(store: &mut Store, model: &mut Model, step: Step) {
+    fn perform(store: &mut PageStore, model: &mut Model, step: StoreOp) {
         match step {
-            Step::Write { process, page, marks } => {
+            StoreOp::Write { process, page, marks } => {
                 let bytes: Vec<u8> = marks.iter().flat_map(|mark| page_of(*mark)).collect();
                 store.write(process, page * PAGE_BYTES, &bytes).unwrap();
                 model.extend((page..).zip(marks).map(|(page, mark)| ((process, page), mark)));
             }
-            Step::Drop { process, page, pages } => {
+            StoreOp::Drop { process, page, pages } => {
                 let span = Span { start: page * PAGE_BYTES, end: (page + pages) * PAGE_BYTES };
                 store.drop_pages(process, &Ranges::from_iter([span]));
                 model.retain(|(of, at), _| *of != process || !(page..page + pages).contains(at));
             }
-            Step::Forget { process } => {
-                store.forget(process);
+            StoreOp::Forget { process } => {
+                store.remove_process(process);
                 model.retain(|(of, _), _| *of != process);
             }
         }
@@ -294,9 +305,9 @@ mod tests {
         Ranges::from_iter([Span { start: 0, end: ADDRESS_END }])
     }
 
-    fn content(taken: &Taken) -> Model {
+    fn content(taken: &UnsealedStore) -> Model {
         let mut model = Model::new();
-        for (process, TakenProcess { pages, .. }) in &taken.processes {
+        for (process, ProcessPages { pages, .. }) in &taken.processes {
             for extent in pages.iter() {
                 for at in (0..extent.span.bytes()).step_by(4096) {
                     let mut page = page_of(0);
@@ -313,7 +324,7 @@ mod tests {
         #[test]
         fn holds_what_was_last_written(steps in steps(), memory_pages in 0_u64..20) {
             let dir = tempfile::tempdir().unwrap();
-            let mut store = Store::create(dir.path(), memory_pages * PAGE_BYTES).unwrap();
+            let mut store = PageStore::create(dir.path(), memory_pages * PAGE_BYTES).unwrap();
             let (mut model, mut fullest) = (Model::new(), 0);
             for step in steps {
                 perform(&mut store, &mut model, step);
@@ -322,21 +333,21 @@ mod tests {
                 prop_assert!(store.slots.end() <= fullest * PAGE_BYTES, "freed slots must be reused");
             }
             for process in store.processes().collect::<Vec<_>>() {
-                store.set_carried(process, all()).unwrap();
+                store.set_excluded(process, all()).unwrap();
             }
             let fds = store.seal().unwrap().into_fds();
-            prop_assert_eq!(content(&SealedStore::from_fds(fds).unwrap().take().unwrap()), model);
+            prop_assert_eq!(content(&SealedStore::from_fds(fds).unwrap().unseal().unwrap()), model);
             prop_assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         }
     }
 
     #[test]
-    fn only_whole_pages_of_a_process_are_stored() {
-        let mut store = Store::create(Path::new("/"), 1 << 20).unwrap();
+    fn rejects_unaligned_and_out_of_range_pages() {
+        let mut store = PageStore::create(Path::new("/"), 1 << 20).unwrap();
         let page = page_of(1);
         for (address, bytes) in [(1, 4096), (4096, 4095), (ADDRESS_END, 4096), (u64::MAX - 4095, 4096)] {
             let error = store.write(1, address, &page[..bytes]).unwrap_err();
-            assert!(matches!(error, StoreError::Address { .. }), "{error}");
+            assert!(matches!(error, PageStoreError::Address { .. }), "{error}");
         }
         store.write(1, ADDRESS_END - PAGE_BYTES, &page).unwrap();
         store.write(1, 0, &[]).unwrap();
@@ -344,31 +355,31 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_is_not_carried_is_refused() {
-        let mut store = Store::create(Path::new("/"), 1 << 20).unwrap();
+    fn seal_rejects_stray_pages() {
+        let mut store = PageStore::create(Path::new("/"), 1 << 20).unwrap();
         store.write(7, 3 * PAGE_BYTES, &page_of(1)).unwrap();
-        store.set_carried(7, Ranges::from_iter([Span { start: 0, end: 3 * PAGE_BYTES }])).unwrap();
+        store.set_excluded(7, Ranges::from_iter([Span { start: 0, end: 3 * PAGE_BYTES }])).unwrap();
         let error = store.seal().unwrap_err();
-        assert!(matches!(error, StoreError::Stray { process: 7, address: 0x3000 }), "{error}");
+        assert!(matches!(error, PageStoreError::Stray { process: 7, address: 0x3000 }), "{error}");
     }
     #[test]
-    fn no_container_has_that_much_to_be_known_of_it() {
-        let store = || Store::create(Path::new("/"), 0).unwrap();
+    fn enforces_process_and_range_limits() {
+        let store = || PageStore::create(Path::new("/"), 0).unwrap();
         let mut many = store();
         let most = u32::try_from(PROCESSES_MAX).unwrap();
-        (0..most).for_each(|process| many.set_carried(process, Ranges::new()).unwrap());
-        assert!(matches!(many.miss(most, &Ranges::new()), Err(StoreError::Processes)));
-        assert!(matches!(many.write(most, 0, &[]), Err(StoreError::Processes)));
-        many.set_carried(0, all()).unwrap();
-        many.forget(0);
-        many.set_carried(most, all()).unwrap();
-        let half: Ranges = (0..CARRIED_MAX as u64 / 2)
+        (0..most).for_each(|process| many.set_excluded(process, Ranges::new()).unwrap());
+        assert!(matches!(many.mark_missing(most, &Ranges::new()), Err(PageStoreError::Processes)));
+        assert!(matches!(many.write(most, 0, &[]), Err(PageStoreError::Processes)));
+        many.set_excluded(0, all()).unwrap();
+        many.remove_process(0);
+        many.set_excluded(most, all()).unwrap();
+        let half: Ranges = (0..EXCLUDED_RANGES_MAX as u64 / 2)
             .map(|page| Span { start: 2 * page * PAGE_BYTES, end: (2 * page + 1) * PAGE_BYTES })
             .collect();
         let mut torn = store();
-        torn.set_carried(1, half.clone()).unwrap();
-        torn.set_carried(1, half.clone()).unwrap();
-        torn.set_carried(2, half.clone()).unwrap();
-        assert!(matches!(torn.set_carried(3, all()), Err(StoreError::Ranges)));
+        torn.set_excluded(1, half.clone()).unwrap();
+        torn.set_excluded(1, half.clone()).unwrap();
+        torn.set_excluded(2, half.clone()).unwrap();
+        assert!(matches!(torn.set_excluded(3, all()), Err(PageStoreError::Ranges)));
     }
 }

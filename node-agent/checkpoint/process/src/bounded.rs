@@ -10,14 +10,11 @@ use std::path::Path;
 pub const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a whole file into a string. Fails if the file exceeds [`TEXT_BYTES_MAX`].
-pub fn text(path: impl AsRef<Path>) -> io::Result<String> {
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     let (mut file, mut text) = (File::open(&path)?.take(TEXT_BYTES_MAX), String::with_capacity(8 << 10));
     file.read_to_string(&mut text)?;
     if file.limit() == 0 {
-        return Err(io::Error::other(format!(
-            "{} exceeds {TEXT_BYTES_MAX} bytes",
-            path.as_ref().display()
-        )));
+        return Err(io::Error::other(format!("{} exceeds {TEXT_BYTES_MAX} bytes", path.as_ref().display())));
     }
     Ok(text)
 }
@@ -25,7 +22,7 @@ pub fn text(path: impl AsRef<Path>) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_file_without_an_end_is_refused() {
-        assert!(super::text("/dev/zero").unwrap_err().to_string().contains("exceeds"));
+    fn rejects_endless_file() {
+        assert!(super::read_to_string("/dev/zero").unwrap_err().to_string().contains("exceeds"));
     }
 }

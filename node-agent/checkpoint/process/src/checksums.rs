@@ -27,13 +27,13 @@ const NAMED_DIFFERENCES_MAX: usize = 3;
 /// Content checksums of named items, such as files or the memory of processes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Checksums {
-    items: BTreeMap<String, Item>,
+    items: BTreeMap<String, ItemChecksums>,
     #[serde(skip)]
     entries: usize,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Item {
+struct ItemChecksums {
     /// Metadata that must match in addition to the content, such as a file's mode and size.
     attributes: String,
     /// Checksum of each region that isn't all zeros, keyed by region index.
@@ -51,7 +51,7 @@ impl Checksums {
         let (image, mut sums) = (File::open(path)?, Self::default());
         let size = image.metadata()?.len();
         fadvise(&image, 0, None, Advice::DontNeed)?;
-        sums.describe(name, format!("{size} bytes"))?;
+        sums.add_item(name, format!("{size} bytes"))?;
         sums.add_file(name, &image, 0..size, 0)?;
         fadvise(&image, 0, None, Advice::DontNeed)?;
         Ok(sums)
@@ -74,10 +74,10 @@ impl Checksums {
     }
 
     /// Registers an item and its metadata. Must be called before adding the item's content.
-    pub fn describe(&mut self, name: &str, attributes: String) -> io::Result<()> {
+    pub fn add_item(&mut self, name: &str, attributes: String) -> io::Result<()> {
         // A long path counts as several entries.
         self.count(1 + (name.len() + attributes.len()) / 128)?;
-        self.items.insert(name.to_owned(), Item { attributes, regions: BTreeMap::new() });
+        self.items.insert(name.to_owned(), ItemChecksums { attributes, regions: BTreeMap::new() });
         Ok(())
     }
 
@@ -113,7 +113,9 @@ impl Checksums {
     fn count(&mut self, entries: usize) -> io::Result<()> {
         self.entries += entries;
         if self.entries > ENTRIES_MAX {
-            return Err(io::Error::other(format!("content verification exceeds the limit of {ENTRIES_MAX} entries (files plus MiB of data)")));
+            return Err(io::Error::other(format!(
+                "content verification exceeds the limit of {ENTRIES_MAX} entries (files plus MiB of data)"
+            )));
         }
         Ok(())
     }
@@ -142,7 +144,7 @@ pub fn for_each_extent(
 }
 
 /// Describes how an item differs between source and target, as a phrase to follow the item's name.
-fn difference(source: Option<&Item>, target: Option<&Item>) -> Option<String> {
+fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) -> Option<String> {
     let (source, target) = match (source, target) {
         (Some(source), Some(target)) => (source, target),
         (Some(_), None) => return Some("is missing on the target".to_owned()),
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_located_and_zeros_are_holes() {
+    fn locates_differences_and_treats_zeros_as_holes() {
         let (size, a, b) = (3 * MIB + 5, (MIB, &b"a"[..]), (3 * MIB + 4, &b"b"[..]));
         for (target, expected) in [
             (of_file(size, &[a, b, (2 * MIB, &[0; 9000])]), None),

@@ -18,18 +18,18 @@ use thiserror::Error;
 
 /// Interval for polling the freezer state. Freezing takes 0.5 to 1.5 ms, and faster polling costs more than
 /// it saves.
-const PAUSE: Duration = Duration::from_micros(100);
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Interval for repeating the freeze request. The v1 freezer can get stuck in `FREEZING` if a process forks
 /// meanwhile.
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+const FREEZE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. A thread in execve(2) waits for its
 /// sibling threads to exit, which they cannot do while frozen.
-const LET_GO: Duration = Duration::from_millis(500);
+const BRIEF_THAW_AFTER: Duration = Duration::from_millis(500);
 
 /// How long a stuck v1 cgroup stays thawed: enough for the sibling threads of an execve(2) caller to exit.
-const MOMENT: Duration = Duration::from_millis(1);
+const BRIEF_THAW_DURATION: Duration = Duration::from_millis(1);
 
 /// The cgroup version of a freezer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,9 +51,7 @@ pub struct Freezer {
 pub enum FreezerError {
     /// The directory has neither a v1 nor a v2 freezer.
     #[error("{path} is not a freezable cgroup: it has neither freezer.state nor cgroup.freeze")]
-    NoFreezer {
-        path: PathBuf,
-    },
+    NoFreezer { path: PathBuf },
     #[error("failed to read {path}")]
     Read {
         path: PathBuf,
@@ -69,10 +67,7 @@ pub enum FreezerError {
     },
     /// A thread did not stop because it is in uninterruptible sleep. The freeze request stays in effect.
     #[error("timed out after {waited_ms} ms waiting for cgroup {path} to freeze")]
-    NotFrozen {
-        path: PathBuf,
-        waited_ms: u128,
-    },
+    NotFrozen { path: PathBuf, waited_ms: u128 },
     #[error("failed to kill process {pid} in cgroup {path}")]
     Kill {
         path: PathBuf,
@@ -112,25 +107,25 @@ impl Freezer {
     /// # Errors
     /// Fails if a thread has not stopped within `patience`. The freeze request then stays in effect: thaw the
     /// cgroup or retry.
-    pub fn freeze(&self, patience: Duration) -> Result<(), FreezerError> {
-        let begun = Instant::now();
-        let mut asked: Option<Instant> = None;
+    pub fn freeze(&self, timeout: Duration) -> Result<(), FreezerError> {
+        let started = Instant::now();
+        let mut last_request: Option<Instant> = None;
         loop {
-            if asked.is_none_or(|at| at.elapsed() > ASK_AGAIN) {
-                if self.interface == Interface::V1 && begun.elapsed() > LET_GO {
+            if last_request.is_none_or(|at| at.elapsed() > FREEZE_RETRY_INTERVAL) {
+                if self.interface == Interface::V1 && started.elapsed() > BRIEF_THAW_AFTER {
                     self.set(false)?;
-                    thread::sleep(MOMENT);
+                    thread::sleep(BRIEF_THAW_DURATION);
                 }
                 self.set(true)?;
-                asked = Some(Instant::now());
+                last_request = Some(Instant::now());
             }
             if self.is_frozen()? {
                 return Ok(());
             }
-            if begun.elapsed() > patience {
-                return Err(self.not_frozen(begun.elapsed()));
+            if started.elapsed() > timeout {
+                return Err(self.not_frozen(started.elapsed()));
             }
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -139,13 +134,13 @@ impl Freezer {
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::WouldBlock`] while the cgroup is being dumped.
-    pub fn open_entrance(&self) -> io::Result<Flock<File>> {
+    pub fn lock_for_exec(&self) -> io::Result<Flock<File>> {
         self.lock(FlockArg::LockSharedNonblock)
     }
 
     /// Keeps new processes out of the cgroup until the returned lock is dropped. Fails while a process is
     /// being started there.
-    pub fn close_entrance(&self) -> io::Result<Flock<File>> {
+    pub fn block_exec(&self) -> io::Result<Flock<File>> {
         self.lock(FlockArg::LockExclusiveNonblock)
     }
 

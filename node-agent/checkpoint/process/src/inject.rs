@@ -21,12 +21,12 @@
 //!   forget the section during the injected syscalls.
 //! - The tracer is a dedicated thread. When it exits for any reason, the kernel detaches from the tracee.
 //! - Only the tracer holds the tracee's saved state. If the tracer could be killed while the tracee lives on,
-//!   run the session in a child process ([`visit_by_child`]).
+//!   run the session in a child process ([`inject_from_child`]).
 //! - The tracee's other threads may be hostile and can change the instruction or the syscall's arguments. So
 //!   each syscall is verified before it executes, and interrupted if it takes too long.
 //!
 //! Injection does not work on a process in a frozen cgroup, which either does not stop (cgroup v1) or stops
-//! but executes no syscall (v2). In both cases [`visit`] fails and leaves the process unchanged. If the
+//! but executes no syscall (v2). In both cases [`inject_syscalls`] fails and leaves the process unchanged. If the
 //! cgroup is frozen *during* a session, as the shim does when a lease expires, the session blocks until the
 //! process is thawed or killed.
 
@@ -36,29 +36,29 @@ use std::time::Duration;
 use thiserror::Error;
 
 mod child;
-mod found;
+mod fd_passing;
 mod halt;
 mod instruction;
 mod page;
-mod parcel;
+mod saved_state;
 mod tracee;
 mod wait;
 
-pub use child::visit_by_child;
-pub use halt::halted;
-pub use tracee::Visit;
+pub use child::inject_from_child;
+pub use halt::with_threads_stopped;
+pub use tracee::InjectionSession;
 
 /// Timeout for a running tracee to stop, which usually takes 0.1 ms. A process waiting for disk I/O or for a
 /// vfork(2) child does not stop at all.
-const PATIENCE: Duration = Duration::from_millis(200);
+const RUNNING_STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for a restored process that has not run yet to stop. It is generous because only that container's
 /// restore waits, and a container with a low CPU limit may be throttled for a while.
-pub const HELD_PATIENCE: Duration = Duration::from_secs(5);
+pub const RESTORED_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a stopped tracee to enter an injected syscall, and again to exit it. It expires only if the
 /// tracee is frozen or its other threads interfere.
-const CALL_PATIENCE: Duration = Duration::from_secs(2);
+const INJECTED_SYSCALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error injecting syscalls into a process. Unless the process has exited, it resumes unchanged.
 #[derive(Debug, Error)]
@@ -75,35 +75,27 @@ pub enum InjectError {
     /// The process did not stop, or stopped but executed no syscall. It is frozen or in uninterruptible
     /// sleep.
     #[error("timed out waiting for process {pid} to stop: it is frozen or busy")]
-    Busy {
-        pid: i32,
-    },
+    Busy { pid: i32 },
     /// The process runs 32-bit code.
     #[error("process {pid} is not a 64-bit process")]
-    NotNative {
-        pid: i32,
-    },
+    Not64Bit { pid: i32 },
     /// The process's executable memory contains no `syscall` instruction, or the chosen one was overwritten.
     #[error("no usable syscall instruction found in process {pid}")]
-    NoInstruction {
-        pid: i32,
-    },
+    NoInstruction { pid: i32 },
     #[error("process {pid} exited during syscall injection")]
-    Ended {
-        pid: i32,
-    },
+    Exited { pid: i32 },
     /// A ptrace request or an access to the tracee's memory failed.
-    #[error("syscall injection into process {pid} failed to {what}")]
+    #[error("syscall injection into process {pid} failed to {operation}")]
     Trace {
         pid: i32,
         /// The failed operation, as a verb phrase.
-        what: &'static str,
+        operation: &'static str,
         #[source]
         cause: io::Error,
     },
     /// The process executed the injected syscall, which returned an error.
     #[error("injected syscall {number} failed in process {pid}")]
-    Call {
+    Syscall {
         pid: i32,
         /// The syscall number.
         number: i64,
@@ -113,13 +105,16 @@ pub enum InjectError {
 }
 
 /// Stops the main thread of process `pid`, runs `errand` to inject syscalls into it, and resumes it. Uses the
-/// long stop timeout meant for restored processes that have not run yet; use [`visit_by_child`] for running
+/// long stop timeout meant for restored processes that have not run yet; use [`inject_from_child`] for running
 /// processes.
 ///
 /// # Errors
 /// Fails if the process cannot be stopped or `errand` fails. Unless the process has exited, it resumes
 /// unchanged.
-pub fn visit<T, E>(pid: i32, errand: impl FnOnce(&mut Visit) -> Result<T, E> + Send) -> Result<T, E>
+pub fn inject_syscalls<T, E>(
+    pid: i32,
+    work: impl FnOnce(&mut InjectionSession) -> Result<T, E> + Send,
+) -> Result<T, E>
 where
     T: Send,
     E: From<InjectError> + Send,
@@ -128,23 +123,23 @@ where
     // tracee. That thread's exit is also the only way to detach from a tracee that was seized but never
     // stopped.
     std::thread::scope(|scope| {
-        let tracer = std::thread::Builder::new()
-            .name("inject".to_owned())
-            .spawn_scoped(scope, move || pay(Visit::to(pid)?, HELD_PATIENCE, errand));
+        let tracer = std::thread::Builder::new().name("inject".to_owned()).spawn_scoped(scope, move || {
+            run_session(InjectionSession::open(pid)?, RESTORED_STOP_TIMEOUT, work)
+        });
         let tracer = tracer.map_err(InjectError::Thread)?;
         tracer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// Runs a complete syscall injection session. The calling thread must exit afterwards.
-fn pay<T, E: From<InjectError>>(
-    mut visit: Visit,
-    patience: Duration,
-    errand: impl FnOnce(&mut Visit) -> Result<T, E>,
+fn run_session<T, E: From<InjectError>>(
+    mut session: InjectionSession,
+    stop_timeout: Duration,
+    work: impl FnOnce(&mut InjectionSession) -> Result<T, E>,
 ) -> Result<T, E> {
-    visit.stop(patience, || Ok(()))?;
-    visit.hold()?;
-    let done = errand(&mut visit);
-    visit.end()?;
+    session.stop(stop_timeout, || Ok(()))?;
+    session.prepare()?;
+    let done = work(&mut session);
+    session.finish()?;
     done
 }

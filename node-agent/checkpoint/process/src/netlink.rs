@@ -9,7 +9,7 @@ use nix::sched::{CloneFlags, setns};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
 
 /// Length of the netlink message header (`struct nlmsghdr`).
-pub const HEADER: usize = 16;
+pub const HEADER_BYTES: usize = 16;
 
 /// Opens the network namespace of a process.
 pub fn namespace_of(pid: i32) -> io::Result<OwnedFd> {
@@ -27,7 +27,7 @@ pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
 
 /// Encodes a netlink message with its header.
 pub fn message(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER + body.len()).unwrap_or(u32::MAX);
+    let length = u32::try_from(HEADER_BYTES + body.len()).unwrap_or(u32::MAX);
     [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat()
 }
 

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_is_whole_pages() {
+    fn span_is_page_aligned() {
         assert_eq!(Span::new(4097, 8193), Span { start: 4096, end: 12288 });
         assert!(Span::new(8192, 8192).is_empty());
     }

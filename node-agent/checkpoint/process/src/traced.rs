@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::freezer::{Freezer, FreezerError};
 
 /// Interval between checks for remaining tracers.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An error waiting for external tracers to detach. The container must not be thawed yet.
 #[derive(Debug, Error)]
@@ -22,29 +22,27 @@ pub enum TracedError {
     #[error("failed to list the container's processes")]
     List(#[source] FreezerError),
     /// A process outside the container is still tracing one of the container's threads.
-    #[error("timed out after {waited_ms} ms waiting for tracer {tracer} to detach from container process {pid}")]
-    Held {
-        pid: i32,
-        tracer: i32,
-        waited_ms: u128,
-    },
+    #[error(
+        "timed out after {waited_ms} ms waiting for tracer {tracer} to detach from container process {pid}"
+    )]
+    StillTraced { pid: i32, tracer: i32, waited_ms: u128 },
 }
 
 /// Waits until no process outside a container traces any of the container's threads. Idempotent.
 ///
 /// # Errors
 /// Fails if a thread is still traced after `patience`, or the processes cannot be listed.
-pub fn wait_untraced(freezer: &Freezer, patience: Duration) -> Result<(), TracedError> {
-    let begun = Instant::now();
+pub fn wait_untraced(freezer: &Freezer, timeout: Duration) -> Result<(), TracedError> {
+    let started = Instant::now();
     loop {
         let pids = freezer.pids().map_err(TracedError::List)?;
         let outside = |tracer: &i32| !pids.contains(tracer);
         let held = pids.iter().find_map(|pid| Some((*pid, tracers(*pid).into_iter().find(outside)?)));
         let Some((pid, tracer)) = held else { return Ok(()) };
-        if begun.elapsed() > patience {
-            return Err(TracedError::Held { pid, tracer, waited_ms: begun.elapsed().as_millis() });
+        if started.elapsed() > timeout {
+            return Err(TracedError::StillTraced { pid, tracer, waited_ms: started.elapsed().as_millis() });
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -18,9 +18,9 @@ mod flags;
 mod walk;
 
 use crate::bounded;
-pub use flags::NAMES;
-pub use walk::Mapping;
-use walk::Walker;
+pub use flags::VM_FLAG_NAMES;
+pub use walk::Vma;
+use walk::VmaWalker;
 
 /// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to the kernel.
 const VSYSCALL: &str = "[vsyscall]";
@@ -37,17 +37,17 @@ pub fn smaps(pid: i32) -> io::Result<String> {
 }
 
 /// Lists a process's mappings without file names, which account for most of the cost of reading `maps`.
-pub fn list(pid: i32) -> io::Result<Vec<Mapping>> {
+pub fn list(pid: i32) -> io::Result<Vec<Vma>> {
     walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
 }
 
-fn walker() -> Option<&'static Walker> {
-    static WALKER: OnceLock<Option<Walker>> = OnceLock::new();
-    WALKER.get_or_init(|| Walker::load().ok().filter(|walker| knows_itself(walker).unwrap_or(false))).as_ref()
+fn walker() -> Option<&'static VmaWalker> {
+    static WALKER: OnceLock<Option<VmaWalker>> = OnceLock::new();
+    WALKER.get_or_init(|| VmaWalker::load().ok().filter(|walker| self_test(walker).unwrap_or(false))).as_ref()
 }
 
-fn compose(pid: i32, walker: &Walker) -> io::Result<String> {
-    let maps = bounded::text(format!("/proc/{pid}/maps"))?;
+fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {
+    let maps = bounded::read_to_string(format!("/proc/{pid}/maps"))?;
     let mut mappings = walker.walk(pid)?.into_iter();
     let mut text = String::with_capacity(maps.len() * 2);
     for line in maps.lines() {
@@ -55,16 +55,16 @@ fn compose(pid: i32, walker: &Walker) -> io::Result<String> {
             "ex ".to_owned()
         } else {
             let mapping = mappings.next().filter(|mapping| line.starts_with(&mapping.addresses()));
-            mapping.and_then(|mapping| flags::names(mapping.flags)).ok_or_else(unlike)?
+            mapping.and_then(|mapping| flags::names(mapping.flags)).ok_or_else(mismatch_error)?
         };
         text.extend([line, "\nVmFlags: ", &names, "\n"]);
     }
-    if mappings.next().is_some() { Err(unlike()) } else { Ok(text) }
+    if mappings.next().is_some() { Err(mismatch_error()) } else { Ok(text) }
 }
 
 /// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because other
 /// threads may change the mappings concurrently.
-fn knows_itself(walker: &Walker) -> io::Result<bool> {
+fn self_test(walker: &VmaWalker) -> io::Result<bool> {
     let me = std::process::id().cast_signed();
     for _ in 0..5 {
         let real = fs::read_to_string("/proc/self/smaps")?;
@@ -79,7 +79,7 @@ fn knows_itself(walker: &Walker) -> io::Result<bool> {
     Ok(false)
 }
 
-fn unlike() -> io::Error {
+fn mismatch_error() -> io::Error {
     io::Error::other("the mappings from the BPF iterator do not match /proc/PID/maps")
 }
 
@@ -89,15 +89,15 @@ mod tests {
 
     /// Runs only as root on a kernel with BTF. All supported kernels have the VMA iterator.
     #[test]
-    fn our_own_mappings_have_the_flags_that_the_kernel_says() {
+    fn iterator_passes_self_test() {
         if fs::exists("/sys/kernel/btf/vmlinux").unwrap() && nix::unistd::geteuid().is_root() {
-            Walker::load().unwrap();
+            VmaWalker::load().unwrap();
             assert!(walker().is_some());
         }
     }
 
     #[test]
-    fn a_process_that_is_not_there_has_no_answer() {
+    fn missing_process_is_an_error() {
         assert!(smaps(i32::MAX).is_err());
     }
 }

@@ -13,7 +13,7 @@ const PAGES: usize = 64;
 struct Page([u8; PAGE]);
 
 /// Reads changing content into the same buffer in an endless loop.
-pub fn read_again_and_again(ready: impl Fn()) {
+pub fn read_forever(ready: impl Fn()) {
     let (file, mut buffer) = (contents(), vec![Page([0; PAGE]); PAGES / 2]);
     ready();
     for from in (0..PAGES / 2).cycle() {
@@ -22,7 +22,7 @@ pub fn read_again_and_again(ready: impl Fn()) {
 }
 
 /// Reads into the buffer once per line on stdin.
-pub fn read_when_told(ready: impl Fn()) {
+pub fn read_on_command(ready: impl Fn()) {
     let (file, mut buffer) = (contents(), vec![Page([0; PAGE]); PAGES / 2]);
     ready();
     for (from, _) in stdin().lock().lines().enumerate() {

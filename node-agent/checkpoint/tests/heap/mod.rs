@@ -36,6 +36,6 @@ fn check() {
 }
 
 /// Makes any forked child of this process abort if it uses the heap.
-pub fn refuse_to_others() {
+pub fn forbid_in_children() {
     OWNER.store(id(), Ordering::Relaxed);
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
-use container_checkpoint::{PAGE_BYTES, Ranges, Span, Store};
+use container_checkpoint::{PAGE_BYTES, PageStore, Ranges, Span};
 
 /// Returns the content of each present private page of `pid`, by address.
 pub(crate) fn contents(pid: i32) -> BTreeMap<u64, Vec<u8>> {
@@ -21,7 +21,7 @@ pub(crate) fn contents(pid: i32) -> BTreeMap<u64, Vec<u8>> {
 }
 
 /// Stores the private memory of host PID `pid` under container PID `process`, and returns its mappings.
-pub(crate) fn take(pid: i32, process: u32, store: &mut Store) -> Ranges {
+pub(crate) fn take(pid: i32, process: u32, store: &mut PageStore) -> Ranges {
     let mappings = private_memory(pid);
     let memory = File::open(format!("/proc/{pid}/mem")).expect("memory");
     for span in present(pid, &mappings) {
@@ -31,11 +31,11 @@ pub(crate) fn take(pid: i32, process: u32, store: &mut Store) -> Ranges {
             store_all_but_zeros(process, start, pages, store);
         }
     }
-    store.set_carried(process, mappings.clone()).expect("within the range limit");
+    store.set_excluded(process, mappings.clone()).expect("within the range limit");
     mappings
 }
 
-fn store_all_but_zeros(process: u32, start: u64, pages: &[u8], store: &mut Store) {
+fn store_all_but_zeros(process: u32, start: u64, pages: &[u8], store: &mut PageStore) {
     for (start, page) in (start..).step_by(4096).zip(pages.chunks(4096)) {
         if page.iter().any(|byte| *byte != 0) {
             store.write(process, start, page).expect("store");
@@ -46,10 +46,10 @@ fn store_all_but_zeros(process: u32, start: u64, pages: &[u8], store: &mut Store
 fn private_memory(pid: i32) -> Ranges {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("mappings");
     let span = |line: &str| {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let (start, end) = words[0].split_once('-')?;
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let (start, end) = fields[0].split_once('-')?;
         let hex = |text| u64::from_str_radix(text, 16).ok();
-        let wanted = words[1].ends_with('p') && words[4] == "0" && !line.contains("[v");
+        let wanted = fields[1].ends_with('p') && fields[4] == "0" && !line.contains("[v");
         Some(Span { start: hex(start)?, end: hex(end)? }).filter(|_| wanted)
     };
     maps.lines().filter_map(span).collect()
@@ -78,7 +78,7 @@ fn present(pid: i32, mappings: &Ranges) -> Vec<Span> {
 }
 
 /// Translates a host PID to the PID in the container.
-pub(crate) fn number_inside(pid: i32) -> u32 {
+pub(crate) fn container_pid(pid: i32) -> u32 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
     let line = status.lines().find(|line| line.starts_with("NSpid:")).expect("NSpid");
     line.split_ascii_whitespace().next_back().expect("a number").parse().expect("a number")

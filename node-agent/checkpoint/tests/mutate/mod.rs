@@ -23,7 +23,7 @@ pub const SEED: &str = "DRAY_TEST_SEED";
 const LEAF: &str = "DRAY_TEST_LEAF";
 
 /// Maximum initial size of a mapping in pages: two huge pages.
-const MOST: usize = 1024;
+const MAPPING_PAGES_MAX: usize = 1024;
 
 /// `MADV_GUARD_INSTALL`.
 const GUARD: libc::c_int = 102;
@@ -46,7 +46,7 @@ pub fn run(ready: impl FnOnce()) -> ! {
 
 /// Maps 64 pages, writes the first 32, and then executes commands from stdin: `write N`, `drop N` or
 /// `read N`.
-pub fn obey(say: impl Fn(&str)) {
+pub fn run_commands(report: impl Fn(&str)) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
     let start = unsafe { mmap_anonymous(ptr::null_mut(), 64 * PAGE, access, MapFlags::PRIVATE) };
@@ -65,17 +65,17 @@ pub fn obey(say: impl Fn(&str)) {
         }
     };
     (0..32).for_each(|page| touch(page, true));
-    say("ready");
-    say(&mapping.start.to_string());
+    report("ready");
+    report(&mapping.start.to_string());
     for line in std::io::stdin().lines().map_while(Result::ok) {
-        let (order, page) = line.split_once(' ').expect("a command");
+        let (command, page) = line.split_once(' ').expect("a command");
         let page: usize = page.parse().expect("a page");
-        match order {
+        match command {
             "write" => touch(page, true),
             "read" => touch(page, false),
             _ => own.advise(mapping, page..page + 1, Advice::LinuxDontNeed),
         }
-        say("done");
+        report("done");
     }
 }
 
@@ -133,14 +133,15 @@ impl Mutator {
     }
 
     fn map(&mut self) {
-        let file = self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("the test binary"));
+        let file =
+            self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("the test binary"));
         // Accessing a mapping past the end of its file raises SIGBUS, and a stripped test binary is small.
         let file_pages = file
             .as_ref()
             .map(|file| usize::try_from(file.metadata().expect("a size").len()).expect("a size") / PAGE);
-        let pages_max = file_pages.map_or(usize::MAX, |pages| pages - 100).min(MOST + 100);
+        let pages_max = file_pages.map_or(usize::MAX, |pages| pages - 100).min(MAPPING_PAGES_MAX + 100);
         let pages = if self.random.random_ratio(1, 10) {
-            MOST.min(pages_max)
+            MAPPING_PAGES_MAX.min(pages_max)
         } else {
             self.random.random_range(1..80)
         };
@@ -157,7 +158,7 @@ impl Mutator {
             }
         };
         let mapping = Mapping { start: start.expect("mmap").addr(), pages, writable: true, pages_max };
-        if pages == MOST && self.random.random() {
+        if pages == MAPPING_PAGES_MAX && self.random.random() {
             self.advise(mapping, 0..pages, Advice::LinuxHugepage);
         }
         self.mappings.push(mapping);
@@ -165,7 +166,7 @@ impl Mutator {
 
     fn some_pages(&mut self, mapping: Mapping) -> std::ops::Range<usize> {
         let from = self.random.random_range(0..mapping.pages);
-        let most = if self.random.random_ratio(1, 40) { MOST } else { 12 };
+        let most = if self.random.random_ratio(1, 40) { MAPPING_PAGES_MAX } else { 12 };
         from..mapping.pages.min(from + self.random.random_range(1..=most))
     }
 

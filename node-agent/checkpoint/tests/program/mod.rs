@@ -21,38 +21,38 @@ pub fn role() -> Option<String> {
 }
 
 /// Timeout for waits on the helper process, long enough for a loaded host.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Prints a line from the helper process for the test to read.
-pub fn say(line: impl std::fmt::Display) {
+pub fn print_line(line: impl std::fmt::Display) {
     let mut out = std::io::stdout();
     writeln!(out, "> {line}").and_then(|()| out.flush()).expect("write to stdout");
 }
 
 /// A helper process that is killed on drop.
-pub struct Program {
+pub struct TestProcess {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Program {
+impl TestProcess {
     /// Runs this binary's `program` test with the given role, and waits until it prints `ready`.
     pub fn start(role: &str) -> Self {
-        Self::start_by(&[], role)
+        Self::start_under(&[], role)
     }
 
-    /// Like [`Program::start`], but runs the binary under a wrapper command such as `unshare`.
-    pub fn start_by(starter: &[&str], role: &str) -> Self {
+    /// Like [`TestProcess::start`], but runs the binary under a wrapper command such as `unshare`.
+    pub fn start_under(wrapper: &[&str], role: &str) -> Self {
         let myself = env::current_exe().expect("the test binary's path");
-        let mut words = starter.iter().map(Into::into).chain([myself.into_os_string()]);
-        let mut command = Command::new(words.next().expect("a program"));
+        let mut argv = wrapper.iter().map(Into::into).chain([myself.into_os_string()]);
+        let mut command = Command::new(argv.next().expect("a program"));
         command
-            .args(words)
+            .args(argv)
             .args(["program", "--exact", "--nocapture"])
             .env(ROLE, role)
             .env("RUST_TEST_THREADS", "1");
         let mut program = Self::spawn(&mut command);
-        program.hears("ready");
+        program.expect_line("ready");
         program
     }
 
@@ -63,9 +63,9 @@ impl Program {
         let (sender, lines) = channel();
         thread::spawn(move || {
             // Only lines marked with "> " are for us. The rest is output of the child's test harness.
-            let said = output.lines().map_while(Result::ok);
-            let mut said = said.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
-            said.try_for_each(|line| sender.send(line))
+            let marked = output.lines().map_while(Result::ok);
+            let mut marked = marked.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
+            marked.try_for_each(|line| sender.send(line))
         });
         Self { child, lines }
     }
@@ -77,21 +77,21 @@ impl Program {
     /// Waits for the next line that the helper process prints.
     #[track_caller]
     pub fn line(&mut self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("a line from the helper process")
+        self.lines.recv_timeout(TEST_TIMEOUT).expect("a line from the helper process")
     }
 
     #[track_caller]
-    pub fn hears(&mut self, expected: &str) {
+    pub fn expect_line(&mut self, expected: &str) {
         assert_eq!(self.line(), expected);
     }
 
-    pub fn tell(&mut self, line: &str) {
+    pub fn send_line(&mut self, line: &str) {
         let stdin = self.child.stdin.as_mut().expect("piped stdin");
         writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("write to the helper process");
     }
 }
 
-impl Drop for Program {
+impl Drop for TestProcess {
     fn drop(&mut self) {
         let _ended = self.child.kill();
         let _ended = self.child.wait();
@@ -112,12 +112,12 @@ impl Cgroup {
         Self(Freezer::at(dir).expect("freezer"))
     }
 
-    pub fn take(&self, program: &Program) {
+    pub fn take(&self, program: &TestProcess) {
         fs::write(self.0.dir().join("cgroup.procs"), program.pid().to_string()).expect("enter");
     }
 
     pub fn freeze(&self) {
-        self.0.freeze(PATIENCE).expect("freeze");
+        self.0.freeze(TEST_TIMEOUT).expect("freeze");
     }
 }
 

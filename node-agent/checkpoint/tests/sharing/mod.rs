@@ -36,7 +36,7 @@ pub fn run(ready: impl Fn()) {
             0..5 => in_a_child(|| write(at, value)),
             5..7 => write(at, value),
             7..9 => drop(pwrite(&file, &[value; PAGE], (page * PAGE) as u64).expect("write")),
-            _ => give_back(&file, page),
+            _ => punch_hole(&file, page),
         }
     }
 }
@@ -75,7 +75,7 @@ fn in_a_child(act: impl Fn()) {
     };
 }
 
-fn give_back(file: &OwnedFd, page: usize) {
+fn punch_hole(file: &OwnedFd, page: usize) {
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fallocate(file, flags, (page * PAGE) as u64, PAGE as u64).expect("punch");
 }

@@ -11,7 +11,7 @@ use rustix::fs::{SeekFrom, lgetxattr, llistxattr, seek};
 
 /// The properties of one path that a transfer must preserve.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct EntrySnapshot {
     kind: String,
     mode: u32,
     owner: (u32, u32),
@@ -25,14 +25,14 @@ pub(crate) struct Facts {
     same_as: PathBuf,
 }
 
-pub(crate) fn facts(root: &Path) -> BTreeMap<PathBuf, Facts> {
+pub(crate) fn snapshot_tree(root: &Path) -> BTreeMap<PathBuf, EntrySnapshot> {
     let mut found = BTreeMap::new();
     let mut paths = vec![root.to_owned()];
     while let Some(path) = paths.pop() {
         if fs::symlink_metadata(&path).unwrap().is_dir() {
             paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         }
-        found.insert(path.strip_prefix(root).unwrap().to_owned(), fact(&path));
+        found.insert(path.strip_prefix(root).unwrap().to_owned(), snapshot_entry(&path));
     }
     let mut first = HashMap::new();
     for (path, fact) in &mut found {
@@ -42,7 +42,7 @@ pub(crate) fn facts(root: &Path) -> BTreeMap<PathBuf, Facts> {
     found
 }
 
-fn fact(path: &Path) -> Facts {
+fn snapshot_entry(path: &Path) -> EntrySnapshot {
     let meta = fs::symlink_metadata(path).unwrap();
     let kind = meta.file_type();
     let content = if kind.is_file() {
@@ -52,7 +52,7 @@ fn fact(path: &Path) -> Facts {
     } else {
         Vec::new()
     };
-    Facts {
+    EntrySnapshot {
         kind: format!("{kind:?}"),
         mode: meta.mode(),
         owner: (meta.uid(), meta.gid()),
@@ -105,7 +105,7 @@ fn data(path: &Path) -> Vec<(u64, u64)> {
 /// Asserts that `copy` is identical to `tree`, and names the first path that differs.
 #[track_caller]
 pub(crate) fn assert_same(copy: &Path, tree: &Path) {
-    let (mut copy, mut tree) = (facts(copy), facts(tree));
+    let (mut copy, mut tree) = (snapshot_tree(copy), snapshot_tree(tree));
     for path in tree.keys().chain(copy.keys()).cloned().collect::<std::collections::BTreeSet<_>>() {
         let (copy, tree) = (copy.remove(&path), tree.remove(&path));
         assert_eq!(copy, tree, "left: the copy, right: the original of {path:?}");

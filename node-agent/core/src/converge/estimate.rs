@@ -8,20 +8,20 @@ use crate::rate::{rate, time};
 use std::time::Duration;
 
 /// Rate of reading and comparing files assumed until the first measurement, in bytes per second.
-const READING_ASSUMED: u64 = 1_000_000_000;
+const ASSUMED_READ_RATE: u64 = 1_000_000_000;
 
 /// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES_MIN: u64 = 128 << 10;
 
 /// Measurements from the latest pre-copy round and the scan after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Measured {
+pub struct RoundMeasurement {
     /// Time since pre-copy started.
     pub elapsed: Duration,
     /// Dirty memory that the latest scan found and that has not been sent yet.
     pub memory_bytes: u64,
     /// Changed files that the latest scan found and that have not been sent yet.
-    pub files: Files,
+    pub files: FileMeasurement,
     /// Interval in which the pending data was dirtied. Zero at the first scan.
     pub dirtied_in: Duration,
     /// Bytes of the latest round that the target acknowledged, before compression.
@@ -36,20 +36,20 @@ pub struct Measured {
 
 /// The file-related measurements of a pre-copy round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Files {
+pub struct FileMeasurement {
     /// Bytes to read because their files changed or may have changed.
     pub read_bytes: u64,
     /// Estimated part of `read_bytes` that must be sent.
     pub send_bytes: u64,
     /// Time taken to scan for changed files.
-    pub look: Duration,
+    pub scan_time: Duration,
     /// Bytes that the latest round read.
-    pub was_read_bytes: u64,
+    pub last_read_bytes: u64,
     /// Time that the latest round spent reading, excluding sending.
-    pub was_read_in: Duration,
+    pub last_read_time: Duration,
 }
 
-impl Measured {
+impl RoundMeasurement {
     /// Total bytes of memory and files still to send.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.memory_bytes.saturating_add(self.files.send_bytes)
@@ -58,14 +58,14 @@ impl Measured {
 
 /// The kind of data that a migration transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum PayloadKind {
     Memory,
     Files,
 }
 
 /// Predicted freeze time and the rates that the prediction is based on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Estimate {
+pub struct FreezeEstimate {
     /// Total freeze time if the task were frozen now.
     pub freeze: Duration,
     /// Part of the freeze time that is independent of the remaining data.
@@ -77,80 +77,80 @@ pub struct Estimate {
     /// Send rate in bytes per second.
     pub bandwidth: u64,
     /// Rate of reading and comparing files, in bytes per second.
-    pub reading: u64,
+    pub read_rate: u64,
     /// Rate at which the task dirties memory and files, in bytes per second.
     pub dirty_rate: u64,
     /// The task's CPU quota, in permille of its unthrottled usage.
     pub throttle_permille: u32,
 }
 
-impl Estimate {
+impl FreezeEstimate {
     /// The part of the freeze time that more pre-copy rounds can reduce.
-    pub(super) fn left(&self) -> Duration {
+    pub(super) fn remaining(&self) -> Duration {
         self.memory.saturating_add(self.files)
     }
 
     /// Whether memory or files account for more of the freeze time.
-    pub fn most(&self) -> Part {
-        if self.files > self.memory { Part::Files } else { Part::Memory }
+    pub fn dominant_payload(&self) -> PayloadKind {
+        if self.files > self.memory { PayloadKind::Files } else { PayloadKind::Memory }
     }
 }
 
 /// Running estimates of the send and file read rates, in bytes per second.
 #[derive(Debug, Clone)]
-pub(super) struct Speeds {
+pub(super) struct Rates {
     pub(super) bandwidth: u64,
-    reading: u64,
+    read_rate: u64,
     /// Uncompressed bytes per 1000 bytes on the wire.
-    packed_permille: u64,
+    compression_permille: u64,
 }
 
-impl Speeds {
-    pub(super) fn new(bandwidth: u64) -> Speeds {
-        Speeds { bandwidth: bandwidth.max(1), reading: READING_ASSUMED, packed_permille: 1000 }
+impl Rates {
+    pub(super) fn new(bandwidth: u64) -> Rates {
+        Rates { bandwidth: bandwidth.max(1), read_rate: ASSUMED_READ_RATE, compression_permille: 1000 }
     }
 
     /// Averages the latest measurements into the estimates. A round that mostly read files gives only a lower
     /// bound on the bandwidth.
-    pub(super) fn learn(&mut self, measured: &Measured) {
+    pub(super) fn update(&mut self, measured: &RoundMeasurement) {
         let files = &measured.files;
-        if files.was_read_bytes >= SAMPLE_BYTES_MIN {
-            self.reading = mean(self.reading, rate(files.was_read_bytes, files.was_read_in));
+        if files.last_read_bytes >= SAMPLE_BYTES_MIN {
+            self.read_rate = mean(self.read_rate, rate(files.last_read_bytes, files.last_read_time));
         }
         if measured.sent_bytes < SAMPLE_BYTES_MIN {
             return;
         }
         let packed = measured.sent_bytes.saturating_mul(1000) / measured.link_bytes.max(1);
-        self.packed_permille = packed.max(1000);
+        self.compression_permille = packed.max(1000);
         let sample = rate(measured.sent_bytes, measured.sent_in);
-        if sample > self.bandwidth || files.was_read_in < measured.sent_in / 4 {
+        if sample > self.bandwidth || files.last_read_time < measured.sent_in / 4 {
             self.bandwidth = mean(self.bandwidth, sample);
         }
     }
 
     /// Returns the bandwidth in uncompressed bytes per second, given a `limit` on the rate on the wire.
     pub(super) fn limited(&self, limit: Option<u64>) -> u64 {
-        let limit = limit.map(|limit| limit.saturating_mul(self.packed_permille) / 1000);
+        let limit = limit.map(|limit| limit.saturating_mul(self.compression_permille) / 1000);
         limit.map_or(self.bandwidth, |limit| self.bandwidth.min(limit)).max(1)
     }
 
     /// Estimates the freeze time at a send rate of at most `limit` bytes per second.
-    pub(super) fn estimate(&self, measured: &Measured, limit: Option<u64>) -> Estimate {
+    pub(super) fn estimate(&self, measured: &RoundMeasurement, limit: Option<u64>) -> FreezeEstimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
         let memory = time(measured.memory_bytes, bandwidth);
         let files = files
-            .look
-            .saturating_add(time(files.read_bytes, self.reading))
+            .scan_time
+            .saturating_add(time(files.read_bytes, self.read_rate))
             .saturating_add(time(files.send_bytes, bandwidth));
         let is_first = measured.dirtied_in.is_zero();
-        Estimate {
+        FreezeEstimate {
             freeze: measured.fixed.saturating_add(memory).saturating_add(files),
             fixed: measured.fixed,
             memory,
             files,
             bandwidth,
-            reading: self.reading,
+            read_rate: self.read_rate,
             dirty_rate: if is_first { 0 } else { rate(measured.pending_bytes(), measured.dirtied_in) },
             throttle_permille: 1000,
         }

@@ -1,22 +1,31 @@
 //! User-facing messages that explain why pre-copy did not converge.
 
-use super::{Estimate, Measured, Part};
+use super::{FreezeEstimate, PayloadKind, RoundMeasurement};
 use std::time::Duration;
 
 /// Explains a pre-copy timeout: what exceeded the downtime budget, by how much, and what would help.
-pub(super) fn not_converged(budget: Duration, measured: &Measured, estimate: &Estimate) -> String {
+pub(super) fn not_converged(
+    budget: Duration,
+    measured: &RoundMeasurement,
+    estimate: &FreezeEstimate,
+) -> String {
     explain(budget, measured, estimate, " or timeout")
 }
 
 /// Explains why a migration was canceled before its timeout. Doesn't suggest a longer timeout, which wouldn't
 /// help.
-pub(super) fn stuck(budget: Duration, measured: &Measured, estimate: &Estimate) -> String {
+pub(super) fn stuck(budget: Duration, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> String {
     format!("throttling the task did not help; {}", explain(budget, measured, estimate, ""))
 }
 
-fn explain(budget: Duration, measured: &Measured, estimate: &Estimate, or_timeout: &str) -> String {
-    let (most, help) = match estimate.most() {
-        Part::Memory => (
+fn explain(
+    budget: Duration,
+    measured: &RoundMeasurement,
+    estimate: &FreezeEstimate,
+    or_timeout: &str,
+) -> String {
+    let (most, help) = match estimate.dominant_payload() {
+        PayloadKind::Memory => (
             format!(
                 "memory: {} to send at {}/s, dirtied at {}/s",
                 size(measured.memory_bytes),
@@ -25,11 +34,11 @@ fn explain(budget: Duration, measured: &Measured, estimate: &Estimate, or_timeou
             ),
             "raise bandwidth or downtimeBudget",
         ),
-        Part::Files => (
+        PayloadKind::Files => (
             format!(
                 "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
                 size(measured.files.read_bytes),
-                size(estimate.reading),
+                size(estimate.read_rate),
                 size(measured.files.send_bytes),
                 size(estimate.bandwidth)
             ),

@@ -4,40 +4,41 @@ use crate::rate::time;
 use std::time::Duration;
 
 /// Bounds on how long before the scheduler's deadline the source cancels a migration.
-const EARLY_MIN: Duration = Duration::from_secs(1);
-const EARLY_MAX: Duration = Duration::from_secs(2);
+const MIN_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
+const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 /// Number of items that may still have to enter a full send queue before the cancellation takes effect.
-const EARLY_ITEMS: u64 = 4;
+const DEADLINE_MARGIN_ITEMS: u64 = 4;
 
 /// The pre-copy settings of a workload's migration policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rules {
+pub struct PrecopyPolicy {
     /// Whether data is copied while the task runs. If not, the migration is stop-and-copy.
-    pub rounds: bool,
+    pub precopy: bool,
     /// Whether to freeze after one round, however much data remains.
-    pub once: bool,
+    pub single_round: bool,
     /// Downtime budget: the freeze time to aim for.
     pub budget: Duration,
     /// Maximum duration of the pre-copy phase.
-    pub within: Duration,
+    pub timeout: Duration,
     /// Whether to force the freeze at the timeout instead of canceling the migration.
     pub force: bool,
     /// Bandwidth limit in bytes per second.
     pub limit: Option<u64>,
 }
 
-impl Rules {
+impl PrecopyPolicy {
     /// Shortens the timeout so that the source cancels before the scheduler aborts the migration at
     /// `deadline_ms` (Unix milliseconds on the leader's clock), because only the source can report what
     /// failed to converge. The margin includes time to enqueue items of up to `item_bytes`. With too much
     /// clock skew, the scheduler aborts first. A policy that forces the freeze is returned unchanged, because
     /// the scheduler does the forcing.
-    pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> Rules {
+    pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> PrecopyPolicy {
         let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));
-        let early = (self.within / 20).clamp(EARLY_MIN, EARLY_MAX);
-        let queue = self.limit.map_or(Duration::ZERO, |limit| time(EARLY_ITEMS * item_bytes, limit));
-        let within = left.saturating_sub(early + queue).clamp(self.within / 4, self.within);
-        Rules { within, ..self }
+        let early = (self.timeout / 20).clamp(MIN_DEADLINE_MARGIN, MAX_DEADLINE_MARGIN);
+        let queue =
+            self.limit.map_or(Duration::ZERO, |limit| time(DEADLINE_MARGIN_ITEMS * item_bytes, limit));
+        let timeout = left.saturating_sub(early + queue).clamp(self.timeout / 4, self.timeout);
+        PrecopyPolicy { timeout, ..self }
     }
 }

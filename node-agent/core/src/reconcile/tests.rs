@@ -1,25 +1,25 @@
 //! Scenario tests: given an assignment and an observed state, check the resulting actions and reports.
 
 use super::*;
-use crate::observed::Event;
-use crate::report::Reports;
+use crate::observed::InstanceEvent;
+use crate::report::StatusReports;
 use dray_model::Epoch;
-use dray_model::migration::{Engine, Freeze, Milestone, Terms};
+use dray_model::migration::{FreezeTrigger, MigrationParams, Milestone, TrackingEngine};
 use dray_model::spec::{MigrationMode, NodeLossPolicy, OnTimeout, Template};
 use dray_model::task::Exit;
 
 mod adopted;
+mod checkpoints;
 mod health;
-mod lending;
-mod pausing;
+mod pause;
+mod postcopy;
 mod sidecars;
-mod taking;
 
 fn template() -> Template {
     serde_json::from_value(serde_json::json!({"containers": [{"name": "main", "image": "redis:7"}]})).unwrap()
 }
 
-fn task(epoch: u64, desired: Desired) -> TaskAssignment {
+fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
     TaskAssignment {
         task: "redis-0".parse().unwrap(),
         epoch: Epoch(epoch),
@@ -28,12 +28,12 @@ fn task(epoch: u64, desired: Desired) -> TaskAssignment {
         ip: [10, 88, 0, 9].into(),
         desired,
         image: None,
-        companion_images: Default::default(),
+        secondary_images: Default::default(),
         on_node_loss: NodeLossPolicy::Restart,
         restarts: 0,
         restore: None,
         volumes: Vec::new(),
-        ended: false,
+        finished: false,
         paused: false,
         network: Default::default(),
     }
@@ -44,19 +44,19 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
         migration: MigrationId(1),
         side,
         phase,
-        task: task(2, Desired::Run),
+        task: task(2, DesiredState::Run),
         peer: "node-2".parse().unwrap(),
         peer_address: ([10, 77, 0, 12], 7100).into(),
-        terms: Terms {
+        params: MigrationParams {
             mode: MigrationMode::Auto,
-            engine: Engine::None,
+            engine: TrackingEngine::None,
             downtime_budget_ms: 100,
             timeout_ms: 60_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
             verify: dray_model::spec::Verification::State,
         },
-        freeze: Freeze::WhenReady,
+        freeze: FreezeTrigger::WhenReady,
         peer_lost: false,
         deadline_ms: None,
     }
@@ -72,353 +72,378 @@ fn assignment(tasks: &[TaskAssignment], migrations: &[MigrationAssignment]) -> A
 
 /// A fake node that starts every action, and whose workers report the events that the test injects.
 #[derive(Default)]
-struct Bench {
-    observed: Observed,
+struct TestNode {
+    observed: ObservedState,
     now_ms: u64,
 }
 
-impl Bench {
-    fn todo(&mut self, assignment: &Assignment) -> Vec<Action> {
+impl TestNode {
+    fn step(&mut self, assignment: &Assignment) -> Vec<InstanceAction> {
         let todo = reconcile(assignment, &self.observed, self.now_ms);
         for (id, action) in &todo.actions {
-            begin(&mut self.observed, id, action, self.now_ms);
+            mark_started(&mut self.observed, id, action, self.now_ms);
         }
         todo.actions.into_iter().map(|(_, action)| action).collect()
     }
 
-    fn happens(&mut self, instance: &str, event: Event) {
+    fn observe(&mut self, instance: &str, event: InstanceEvent) {
         self.observed.observe(&instance.parse().unwrap(), event, self.now_ms);
     }
 
     fn milestone(&self, assignment: &Assignment) -> Option<Milestone> {
-        Reports::of(assignment, &self.observed).migrations.into_values().next().map(|report| report.milestone)
+        StatusReports::new(assignment, &self.observed)
+            .migrations
+            .into_values()
+            .next()
+            .map(|report| report.milestone)
     }
 }
 
-fn send_failed(message: &str, frozen: bool) -> Event {
-    Event::SendFailed { message: message.into(), frozen, figures: Figures::default() }
+fn send_failed(message: &str, frozen: bool) -> InstanceEvent {
+    InstanceEvent::SendFailed { message: message.into(), frozen, stats: MigrationStats::default() }
 }
 
-fn exit(code: i32) -> Event {
+fn exit(code: i32) -> InstanceEvent {
     let exit = Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
-    Event::Exited { exit, stable: false, reason: None }
+    InstanceEvent::Exited { exit, stable: false, reason: None }
 }
 
 #[test]
-fn a_task_starts_restarts_with_back_off_and_ends() {
-    let mut node = Bench::default();
-    let run = assignment(&[task(1, Desired::Run)], &[]);
-    assert_eq!(node.todo(&run), [Action::Start(task(1, Desired::Run))]);
-    assert_eq!(node.todo(&run), [], "one worker at a time");
-    node.happens("redis-0@1", Event::Started);
-    node.happens("redis-0@1", exit(1));
+fn task_starts_restarts_with_backoff_and_stops() {
+    let mut node = TestNode::default();
+    let run = assignment(&[task(1, DesiredState::Run)], &[]);
+    assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))]);
+    assert_eq!(node.step(&run), [], "one worker at a time");
+    node.observe("redis-0@1", InstanceEvent::Started);
+    node.observe("redis-0@1", exit(1));
     assert_eq!(reconcile(&run, &node.observed, 999).wake_at_ms, Some(1_000));
     node.now_ms = 1_000;
-    assert_eq!(node.todo(&run), [Action::Start(task(1, Desired::Run))]);
-    node.happens("redis-0@1", Event::Started);
-    let stop = assignment(&[task(1, Desired::Stop)], &[]);
-    assert!(matches!(node.todo(&stop)[..], [Action::Stop { .. }]));
-    node.happens("redis-0@1", exit(0));
-    assert_eq!(node.todo(&stop), [Action::Remove]);
-    node.happens("redis-0@1", Event::Removed);
-    assert_eq!(node.todo(&stop), []);
+    assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))]);
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let stop = assignment(&[task(1, DesiredState::Stop)], &[]);
+    assert!(matches!(node.step(&stop)[..], [InstanceAction::Stop { .. }]));
+    node.observe("redis-0@1", exit(0));
+    assert_eq!(node.step(&stop), [InstanceAction::Remove]);
+    node.observe("redis-0@1", InstanceEvent::Removed);
+    assert_eq!(node.step(&stop), []);
 }
 
 #[test]
-fn a_source_sends_once_and_thaws_only_when_the_log_has_decided() {
-    let mut node = Bench::default();
-    let alone = assignment(&[task(1, Desired::Run)], &[]);
-    node.todo(&alone);
-    node.happens("redis-0@1", Event::Started);
-    let reserved = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Reserved)]);
-    assert_eq!(node.todo(&reserved), []);
-    let prepared = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
-    assert!(matches!(node.todo(&prepared)[..], [Action::Send(_)]));
-    node.happens("redis-0@1", send_failed("no route", true));
-    assert_eq!(node.todo(&prepared), [], "must stay frozen until the migration is aborted");
+fn source_sends_once_and_thaws_only_after_abort() {
+    let mut node = TestNode::default();
+    let alone = assignment(&[task(1, DesiredState::Run)], &[]);
+    node.step(&alone);
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let reserved =
+        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Reserved)]);
+    assert_eq!(node.step(&reserved), []);
+    let prepared =
+        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
+    node.observe("redis-0@1", send_failed("no route", true));
+    assert_eq!(node.step(&prepared), [], "must stay frozen until the migration is aborted");
     assert_eq!(node.milestone(&prepared), Some(Milestone::Failed { failure: "no route".into() }));
-    assert_eq!(node.todo(&alone), [Action::Thaw]);
-    node.happens("redis-0@1", Event::ThawFailed { message: "CRIU holds it".into() });
-    assert_eq!(node.todo(&alone), [Action::Thaw], "a failed thaw is retried");
-    node.happens("redis-0@1", Event::Thawed);
-    assert_eq!(node.todo(&alone), []);
+    assert_eq!(node.step(&alone), [InstanceAction::Thaw]);
+    node.observe("redis-0@1", InstanceEvent::ThawFailed { message: "CRIU holds it".into() });
+    assert_eq!(node.step(&alone), [InstanceAction::Thaw], "a failed thaw is retried");
+    node.observe("redis-0@1", InstanceEvent::Thawed);
+    assert_eq!(node.step(&alone), []);
 }
 
 #[test]
-fn a_committed_source_is_removed_when_the_target_runs_and_says_so() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Started);
-    let prepared = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
-    node.todo(&prepared);
-    node.happens("redis-0@1", Event::Sent { figures: Figures::default() });
+fn source_is_removed_after_target_resumes() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let prepared =
+        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    node.step(&prepared);
+    node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
     assert_eq!(node.milestone(&prepared), Some(Milestone::Frozen));
     let committed = assignment(&[], &[migration(Side::Source, MigrationPhase::Committed)]);
     assert_eq!(node.milestone(&committed), None);
-    assert_eq!(node.todo(&committed), [Action::Lend]);
+    assert_eq!(node.step(&committed), [InstanceAction::Lend]);
     let resumed = assignment(&[], &[migration(Side::Source, MigrationPhase::Resumed)]);
-    assert_eq!((node.milestone(&resumed), node.todo(&resumed)), (None, vec![Action::Remove]));
-    node.happens("redis-0@1", Event::Removed);
+    assert_eq!((node.milestone(&resumed), node.step(&resumed)), (None, vec![InstanceAction::Remove]));
+    node.observe("redis-0@1", InstanceEvent::Removed);
     assert_eq!(node.milestone(&resumed), Some(Milestone::Cleaned));
 }
 
 #[test]
-fn a_target_holds_until_it_owns_the_task() {
-    let mut node = Bench::default();
+fn target_holds_until_commit() {
+    let mut node = TestNode::default();
     let reserved = assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]);
-    assert!(matches!(node.todo(&reserved)[..], [Action::Prepare(_)]));
-    node.happens("redis-0@2", Event::Prepared);
+    assert!(matches!(node.step(&reserved)[..], [InstanceAction::Prepare(_)]));
+    node.observe("redis-0@2", InstanceEvent::Prepared);
     assert_eq!(node.milestone(&reserved), Some(Milestone::Prepared));
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
-    node.happens("redis-0@2", Event::Receiving);
-    node.happens("redis-0@2", Event::Restored { steps: vec![] });
-    assert_eq!(node.todo(&frozen), []);
+    node.observe("redis-0@2", InstanceEvent::Receiving);
+    node.observe("redis-0@2", InstanceEvent::Restored { steps: vec![] });
+    assert_eq!(node.step(&frozen), []);
     assert_eq!(node.milestone(&frozen), Some(Milestone::Restored));
     let committed =
-        assignment(&[task(2, Desired::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
-    assert_eq!(node.todo(&committed), [Action::Release]);
-    node.happens("redis-0@2", Event::Released { steps: vec![], freeze_us: 7 });
+        assignment(&[task(2, DesiredState::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
+    assert_eq!(node.step(&committed), [InstanceAction::Release]);
+    node.observe("redis-0@2", InstanceEvent::Released { steps: vec![], freeze_us: 7 });
     assert_eq!(node.milestone(&committed), Some(Milestone::Resumed));
-    assert_eq!(node.todo(&committed), []);
+    assert_eq!(node.step(&committed), []);
 }
 
 #[test]
-fn only_its_source_may_send_what_is_prepared() {
-    let mut node = Bench::default();
+fn target_accepts_stream_only_from_source() {
+    let mut node = TestNode::default();
     let reserved = assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]);
-    node.todo(&reserved);
+    node.step(&reserved);
     let [source, other] = ["node-2", "node-3"].map(|name| name.parse().unwrap());
-    let may = |node: &Bench, from| awaited(&reserved, &node.observed, MigrationId(1), from).is_some();
+    let may =
+        |node: &TestNode, from| waiting_instance(&reserved, &node.observed, MigrationId(1), from).is_some();
     assert!(!may(&node, &source), "the target is not prepared yet");
-    node.happens("redis-0@2", Event::Prepared);
+    node.observe("redis-0@2", InstanceEvent::Prepared);
     assert_eq!((may(&node, &source), may(&node, &other)), (true, false));
-    node.happens("redis-0@2", Event::Receiving);
+    node.observe("redis-0@2", InstanceEvent::Receiving);
     assert!(!may(&node, &source), "only one stream is accepted");
 }
 
 #[test]
-fn what_ended_before_it_was_said_to_be_restored_asks_for_the_abort() {
-    let mut node = Bench::default();
+fn exit_during_restore_fails_migration() {
+    let mut node = TestNode::default();
     let reserved = assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]);
-    node.todo(&reserved);
-    for event in [Event::Prepared, Event::Receiving, exit(255), Event::Restored { steps: Vec::new() }] {
-        node.happens("redis-0@2", event);
+    node.step(&reserved);
+    for event in [
+        InstanceEvent::Prepared,
+        InstanceEvent::Receiving,
+        exit(255),
+        InstanceEvent::Restored { steps: Vec::new() },
+    ] {
+        node.observe("redis-0@2", event);
     }
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
     let failure = "the container exited".into();
-    assert_eq!((node.milestone(&frozen), node.todo(&frozen)), (Some(Milestone::Failed { failure }), vec![]));
-    assert_eq!(node.todo(&assignment(&[], &[])), [Action::Remove]);
+    assert_eq!((node.milestone(&frozen), node.step(&frozen)), (Some(Milestone::Failed { failure }), vec![]));
+    assert_eq!(node.step(&assignment(&[], &[])), [InstanceAction::Remove]);
 }
 
 #[test]
-fn an_aborted_target_discards_whatever_it_has() {
+fn abort_discards_target_instance() {
     for (event, action) in [
-        (Event::Prepared, Action::Remove),
-        (Event::Receiving, Action::Cancel),
-        (Event::Restored { steps: vec![] }, Action::Remove),
-        (Event::Broken { message: "criu".into() }, Action::Remove),
+        (InstanceEvent::Prepared, InstanceAction::Remove),
+        (InstanceEvent::Receiving, InstanceAction::Cancel),
+        (InstanceEvent::Restored { steps: vec![] }, InstanceAction::Remove),
+        (InstanceEvent::Broken { message: "criu".into() }, InstanceAction::Remove),
     ] {
-        let mut node = Bench::default();
-        node.todo(&assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]));
-        node.happens("redis-0@2", event);
-        assert_eq!(node.todo(&assignment(&[], &[])), [action]);
+        let mut node = TestNode::default();
+        node.step(&assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]));
+        node.observe("redis-0@2", event);
+        assert_eq!(node.step(&assignment(&[], &[])), [action]);
     }
 }
 
 #[test]
-fn what_a_target_lost_is_not_prepared_again() {
-    let mut node = Bench::default();
+fn lost_preparation_is_not_repeated() {
+    let mut node = TestNode::default();
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
-    assert_eq!(node.todo(&frozen), []);
+    assert_eq!(node.step(&frozen), []);
     assert!(matches!(node.milestone(&frozen), Some(Milestone::Failed { .. })));
 }
 
 #[test]
-fn a_second_migration_to_the_same_node_waits_for_the_first_to_be_gone() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]));
-    node.happens("redis-0@2", Event::Prepared);
+fn second_migration_waits_for_cleanup_of_first() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]));
+    node.observe("redis-0@2", InstanceEvent::Prepared);
     let mut second = migration(Side::Target, MigrationPhase::Reserved);
     second.migration = MigrationId(2);
     let next = assignment(&[], &[second]);
-    assert_eq!(node.todo(&next), [Action::Remove]);
-    node.happens("redis-0@2", Event::Removed);
-    assert!(matches!(node.todo(&next)[..], [Action::Prepare(_)]));
+    assert_eq!(node.step(&next), [InstanceAction::Remove]);
+    node.observe("redis-0@2", InstanceEvent::Removed);
+    assert!(matches!(node.step(&next)[..], [InstanceAction::Prepare(_)]));
 }
 
 #[test]
-fn what_an_aborted_migration_froze_thaws_before_the_next_begins() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Started);
+fn aborted_migration_thaws_before_next_starts() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Started);
     let first = migration(Side::Source, MigrationPhase::Prepared);
-    node.todo(&assignment(&[task(1, Desired::Run)], std::slice::from_ref(&first)));
-    node.happens("redis-0@1", send_failed("cut", true));
+    node.step(&assignment(&[task(1, DesiredState::Run)], std::slice::from_ref(&first)));
+    node.observe("redis-0@1", send_failed("cut", true));
     let second = MigrationAssignment { migration: MigrationId(2), ..first };
-    let next = assignment(&[task(1, Desired::Run)], &[second]);
-    assert_eq!(node.todo(&next), [Action::Thaw]);
-    node.happens("redis-0@1", Event::Thawed);
-    assert!(matches!(node.todo(&next)[..], [Action::Send(_)]));
+    let next = assignment(&[task(1, DesiredState::Run)], &[second]);
+    assert_eq!(node.step(&next), [InstanceAction::Thaw]);
+    node.observe("redis-0@1", InstanceEvent::Thawed);
+    assert!(matches!(node.step(&next)[..], [InstanceAction::Send(_)]));
 }
 
 #[test]
-fn what_ended_while_it_was_being_sent_is_started_again() {
-    let mut node = Bench::default();
-    let run = assignment(&[task(1, Desired::Run)], &[]);
-    node.todo(&run);
-    node.happens("redis-0@1", Event::Started);
-    node.todo(&assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]));
-    node.happens("redis-0@1", exit(1));
-    node.happens("redis-0@1", send_failed("gone", false));
+fn exit_during_send_restarts_container() {
+    let mut node = TestNode::default();
+    let run = assignment(&[task(1, DesiredState::Run)], &[]);
+    node.step(&run);
+    node.observe("redis-0@1", InstanceEvent::Started);
+    node.step(&assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    ));
+    node.observe("redis-0@1", exit(1));
+    node.observe("redis-0@1", send_failed("gone", false));
     node.now_ms = 60_000;
-    assert!(matches!(node.todo(&run)[..], [Action::Start(_)]));
+    assert!(matches!(node.step(&run)[..], [InstanceAction::Start(_)]));
 }
 
 #[test]
-fn a_restarted_target_says_that_it_resumed() {
-    let mut node = Bench::default();
+fn restarted_target_reports_resumed() {
+    let mut node = TestNode::default();
     let committed =
-        assignment(&[task(2, Desired::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
-    for (adopted, said) in [
-        (Stage::Running, Some(Milestone::Resumed)),
+        assignment(&[task(2, DesiredState::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
+    for (adopted, expected) in [
+        (InstanceStage::Running, Some(Milestone::Resumed)),
         // The source waits for this report, and a completed task never runs again.
-        (Stage::Exited, Some(Milestone::Resumed)),
+        (InstanceStage::Exited, Some(Milestone::Resumed)),
         // The task is already migrating to the next node.
-        (Stage::Copying, Some(Milestone::Resumed)),
-        (Stage::Held, None),
+        (InstanceStage::Copying, Some(Milestone::Resumed)),
+        (InstanceStage::Held, None),
     ] {
         node.observed.instances.insert("redis-0@2".parse().unwrap(), Instance::new(adopted, 0));
-        assert_eq!(node.milestone(&committed), said, "{adopted:?}");
+        assert_eq!(node.milestone(&committed), expected, "{adopted:?}");
     }
 }
 
 #[test]
-fn an_older_instance_is_removed_before_a_newer_is_made() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Started);
-    let elsewhere = assignment(&[task(3, Desired::Run)], &[]);
-    assert_eq!(node.todo(&elsewhere), [Action::Remove]);
-    node.happens("redis-0@1", Event::Removed);
-    assert_eq!(node.todo(&elsewhere), [Action::Start(task(3, Desired::Run))]);
+fn old_epoch_is_removed_before_new_starts() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let elsewhere = assignment(&[task(3, DesiredState::Run)], &[]);
+    assert_eq!(node.step(&elsewhere), [InstanceAction::Remove]);
+    node.observe("redis-0@1", InstanceEvent::Removed);
+    assert_eq!(node.step(&elsewhere), [InstanceAction::Start(task(3, DesiredState::Run))]);
 }
 
 #[test]
-fn a_container_that_ends_before_its_worker_says_that_it_runs_has_ended() {
-    for (stage, said) in
-        [(Stage::Thawing, Event::Thawed), (Stage::Releasing, Event::Released { steps: vec![], freeze_us: 7 })]
-    {
-        let mut node = Bench::default();
-        let run = assignment(&[task(1, Desired::Run)], &[]);
-        node.todo(&run);
-        node.happens("redis-0@1", Event::Started);
+fn exit_before_resume_event_is_not_lost() {
+    for (stage, event) in [
+        (InstanceStage::Thawing, InstanceEvent::Thawed),
+        (InstanceStage::Releasing, InstanceEvent::Released { steps: vec![], freeze_us: 7 }),
+    ] {
+        let mut node = TestNode::default();
+        let run = assignment(&[task(1, DesiredState::Run)], &[]);
+        node.step(&run);
+        node.observe("redis-0@1", InstanceEvent::Started);
         node.observed.instances.get_mut(&"redis-0@1".parse().unwrap()).unwrap().enter(stage, 0);
-        node.happens("redis-0@1", exit(1));
-        node.happens("redis-0@1", said);
+        node.observe("redis-0@1", exit(1));
+        node.observe("redis-0@1", event);
         node.now_ms = 60_000;
-        assert_eq!(node.todo(&run), [Action::Start(task(1, Desired::Run))], "{stage:?}");
+        assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))], "{stage:?}");
     }
 }
 
 #[test]
-fn a_late_word_of_a_run_that_has_ended_leaves_the_next_start_alone() {
-    let mut node = Bench::default();
-    let run = assignment(&[task(1, Desired::Run)], &[]);
-    node.todo(&run);
-    node.happens("redis-0@1", Event::Started);
-    node.observed.instances.get_mut(&"redis-0@1".parse().unwrap()).unwrap().enter(Stage::Releasing, 0);
-    node.happens("redis-0@1", exit(1));
+fn late_events_do_not_affect_restart() {
+    let mut node = TestNode::default();
+    let run = assignment(&[task(1, DesiredState::Run)], &[]);
+    node.step(&run);
+    node.observe("redis-0@1", InstanceEvent::Started);
+    node.observed
+        .instances
+        .get_mut(&"redis-0@1".parse().unwrap())
+        .unwrap()
+        .enter(InstanceStage::Releasing, 0);
+    node.observe("redis-0@1", exit(1));
     node.now_ms = 60_000;
-    assert!(matches!(node.todo(&run)[..], [Action::Start(_)]));
-    for late in [Event::Released { steps: vec![], freeze_us: 7 }, Event::Restored { steps: vec![] }] {
-        node.happens("redis-0@1", late);
-        assert_eq!(node.todo(&run), [], "one worker at a time");
+    assert!(matches!(node.step(&run)[..], [InstanceAction::Start(_)]));
+    for late in
+        [InstanceEvent::Released { steps: vec![], freeze_us: 7 }, InstanceEvent::Restored { steps: vec![] }]
+    {
+        node.observe("redis-0@1", late);
+        assert_eq!(node.step(&run), [], "one worker at a time");
     }
 }
 
 #[test]
-fn what_does_not_let_itself_be_stopped_is_removed() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Started);
-    let stop = assignment(&[task(1, Desired::Stop)], &[]);
-    assert!(matches!(node.todo(&stop)[..], [Action::Stop { .. }]));
-    node.happens("redis-0@1", Event::StopFailed { message: "no answer".into() });
-    assert_eq!(node.todo(&stop), [Action::Remove]);
-    node.happens("redis-0@1", Event::StopFailed { message: "late".into() });
-    assert_eq!(node.todo(&stop), []);
+fn failed_stop_removes_instance() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let stop = assignment(&[task(1, DesiredState::Stop)], &[]);
+    assert!(matches!(node.step(&stop)[..], [InstanceAction::Stop { .. }]));
+    node.observe("redis-0@1", InstanceEvent::StopFailed { message: "no answer".into() });
+    assert_eq!(node.step(&stop), [InstanceAction::Remove]);
+    node.observe("redis-0@1", InstanceEvent::StopFailed { message: "late".into() });
+    assert_eq!(node.step(&stop), []);
 }
 
 /// Returns a node whose task is in pre-copy for migration 1.
-fn copying() -> (Bench, Assignment) {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Started);
-    let prepared = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
-    assert!(matches!(node.todo(&prepared)[..], [Action::Send(_)]));
+fn copying() -> (TestNode, Assignment) {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let prepared =
+        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
     (node, prepared)
 }
 
 #[test]
-fn a_source_says_how_far_the_copying_is() {
+fn source_reports_precopy_milestones() {
     let (mut node, prepared) = copying();
     assert_eq!(node.milestone(&prepared), Some(Milestone::PreCopy));
-    node.happens("redis-0@1", Event::Converged);
+    node.observe("redis-0@1", InstanceEvent::Converged);
     assert_eq!(node.milestone(&prepared), Some(Milestone::Converged));
-    node.happens("redis-0@1", Event::Froze);
+    node.observe("redis-0@1", InstanceEvent::Froze);
     assert_eq!(node.milestone(&prepared), Some(Milestone::Frozen));
 }
 
 #[test]
-fn a_copying_that_is_no_longer_wanted_is_cancelled_and_the_task_runs_on() {
+fn abort_cancels_precopy_and_task_keeps_running() {
     let (mut node, _) = copying();
-    let alone = assignment(&[task(1, Desired::Run)], &[]);
-    assert_eq!(node.todo(&alone), [Action::Cancel]);
-    assert_eq!(node.todo(&alone), [], "the worker is canceled only once");
-    node.happens("redis-0@1", send_failed("no longer wanted", false));
-    assert_eq!(node.todo(&alone), []);
-    assert_eq!(node.observed.instances[&"redis-0@1".parse().unwrap()].stage, Stage::Running);
+    let alone = assignment(&[task(1, DesiredState::Run)], &[]);
+    assert_eq!(node.step(&alone), [InstanceAction::Cancel]);
+    assert_eq!(node.step(&alone), [], "the worker is canceled only once");
+    node.observe("redis-0@1", send_failed("no longer wanted", false));
+    assert_eq!(node.step(&alone), []);
+    assert_eq!(node.observed.instances[&"redis-0@1".parse().unwrap()].stage, InstanceStage::Running);
 }
 
 #[test]
-fn a_copying_for_an_older_migration_is_cancelled_before_the_next_begins() {
+fn stale_precopy_is_canceled_before_next_migration() {
     let (mut node, _) = copying();
     let second = MigrationAssignment {
         migration: MigrationId(2),
         ..migration(Side::Source, MigrationPhase::Prepared)
     };
-    let next = assignment(&[task(1, Desired::Run)], &[second]);
-    assert_eq!(node.todo(&next), [Action::Cancel]);
-    node.happens("redis-0@1", send_failed("no longer wanted", false));
-    assert!(matches!(node.todo(&next)[..], [Action::Send(_)]));
+    let next = assignment(&[task(1, DesiredState::Run)], &[second]);
+    assert_eq!(node.step(&next), [InstanceAction::Cancel]);
+    node.observe("redis-0@1", send_failed("no longer wanted", false));
+    assert!(matches!(node.step(&next)[..], [InstanceAction::Send(_)]));
 }
 
 #[test]
-fn a_task_whose_memory_is_being_filled_in_is_no_source_yet() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Filling);
-    node.happens("redis-0@1", Event::Released { steps: vec![], freeze_us: 7 });
-    let prepared = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
-    assert_eq!(node.todo(&prepared), []);
-    node.happens("redis-0@1", Event::Filled);
-    assert!(matches!(node.todo(&prepared)[..], [Action::Send(_)]));
+fn migration_waits_until_memory_is_filled() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Filling);
+    node.observe("redis-0@1", InstanceEvent::Released { steps: vec![], freeze_us: 7 });
+    let prepared =
+        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    assert_eq!(node.step(&prepared), []);
+    node.observe("redis-0@1", InstanceEvent::Filled);
+    assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
 }
 
 #[test]
-fn a_task_that_is_moved_on_at_once_has_its_memory_all_the_same() {
-    let mut node = Bench::default();
-    node.todo(&assignment(&[task(2, Desired::Run)], &[]));
-    node.happens("redis-0@2", Event::Started);
+fn back_to_back_migrations_report_filled() {
+    let mut node = TestNode::default();
+    node.step(&assignment(&[task(2, DesiredState::Run)], &[]));
+    node.observe("redis-0@2", InstanceEvent::Started);
     let mut lent = migration(Side::Target, MigrationPhase::Resumed);
-    (lent.terms.mode, lent.terms.engine) = (MigrationMode::PostCopy, Engine::WriteProtect);
-    for (stage, said) in [
-        (Stage::Running, Some(Milestone::Filled)),
-        (Stage::Copying, Some(Milestone::Filled)),
-        (Stage::Frozen, Some(Milestone::Filled)),
-        (Stage::Starting, None),
+    (lent.params.mode, lent.params.engine) = (MigrationMode::PostCopy, TrackingEngine::WriteProtect);
+    for (stage, expected) in [
+        (InstanceStage::Running, Some(Milestone::Filled)),
+        (InstanceStage::Copying, Some(Milestone::Filled)),
+        (InstanceStage::Frozen, Some(Milestone::Filled)),
+        (InstanceStage::Starting, None),
     ] {
         node.observed.instances.insert("redis-0@2".parse().unwrap(), Instance::new(stage, 0));
-        assert_eq!(node.milestone(&assignment(&[], &[lent.clone()])), said, "{stage:?}");
+        assert_eq!(node.milestone(&assignment(&[], &[lent.clone()])), expected, "{stage:?}");
     }
 }

@@ -5,18 +5,18 @@ use std::io::Read;
 use flate2::read::GzEncoder;
 use serde_json::{Value, json};
 
-use super::{ImportError, ImportOptions, Imported, Staging, check_image, docker, stage_json};
+use super::{ImportError, ImportOptions, ImportedImage, Staging, check_image, docker, stage_json};
 use crate::digest::Digest;
 use crate::image::Image;
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 use crate::store::ImageStore;
-use crate::stream::Hashing;
+use crate::stream::HashingReader;
 
 /// The name of a committed image and the history entry for its new layer.
 #[derive(Clone, Debug)]
-pub struct Commit {
+pub struct CommitOptions {
     /// The new image's name.
-    pub reference: Reference,
+    pub reference: ImageReference,
     /// Creation time of the layer, in RFC 3339 format.
     pub created: String,
     /// The command that created the layer.
@@ -28,19 +28,24 @@ pub struct Commit {
 impl ImageStore {
     /// Creates an image from `base` plus `layer`, an uncompressed tar. The new image inherits the command,
     /// environment and user of `base`.
-    pub fn commit(&self, base: &Image, layer: impl Read, commit: &Commit) -> Result<Imported, ImportError> {
+    pub fn commit(
+        &self,
+        base: &Image,
+        layer: impl Read,
+        commit: &CommitOptions,
+    ) -> Result<ImportedImage, ImportError> {
         let mut staging =
-            Staging::begin(self, ImportOptions::default().max_bytes).map_err(ImportError::Begin)?;
-        let mut plain = Hashing::new(layer);
+            Staging::begin(self, ImportOptions::default().max_bytes).map_err(ImportError::Staging)?;
+        let mut plain = HashingReader::new(layer);
         let layer = staging
             .add(GzEncoder::new(&mut plain, flate2::Compression::fast()))
             .map_err(ImportError::Archive)?;
-        let old = staging.open(&base.config_blob.digest).map_err(ImportError::Begin)?;
+        let old = staging.open(&base.config_blob.digest).map_err(ImportError::Staging)?;
         let mut configuration = serde_json::from_reader(std::io::BufReader::new(old))
             .map_err(|cause| ImportError::Document { path: base.config_blob.digest.to_string(), cause })?;
         add_layer(&mut configuration, &plain.finish().0, commit);
         let digest = stage_json("the image's configuration", &configuration, &mut staging)?;
-        let config = staging.find(&digest).map_err(ImportError::Begin)?;
+        let config = staging.find(&digest).map_err(ImportError::Staging)?;
         let config = config.ok_or_else(|| ImportError::Missing { path: digest.to_string() })?;
         let layers: Vec<_> = base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
         let manifest = docker::write_manifest(&config, &layers, &mut staging)?;
@@ -52,7 +57,7 @@ impl ImageStore {
 
 /// Appends a layer to an image config. Edits raw JSON to preserve non-OCI fields such as Docker's
 /// `Healthcheck`.
-fn add_layer(configuration: &mut Value, diff_id: &Digest, commit: &Commit) {
+fn add_layer(configuration: &mut Value, diff_id: &Digest, commit: &CommitOptions) {
     let Some(Value::Array(layers)) = configuration.pointer_mut("/rootfs/diff_ids") else { return };
     // A history must have an entry for each layer.
     let blank = vec![json!({}); layers.len()];

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use oci_spec::image::{Descriptor, ImageManifestBuilder, MediaType};
 use serde::Deserialize;
 
-use super::source::Source;
+use super::source::ImportSource;
 use super::{Candidate, ImportError, Staging, oci_digest};
 use crate::compression::Decompressed;
 use crate::digest::{Blob, Digest};
 
-const CONTENTS: &str = "manifest.json";
+const DOCKER_MANIFEST: &str = "manifest.json";
 
 /// One image in `manifest.json`.
 #[derive(Deserialize)]
@@ -27,10 +27,10 @@ struct SavedImage {
 
 /// Returns all images in the archive, or `None` if the source is not a Docker archive.
 pub(super) fn find_images(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
 ) -> Result<Option<Vec<Candidate>>, ImportError> {
-    let Some(images) = source.document::<Vec<SavedImage>>(CONTENTS, staging)? else { return Ok(None) };
+    let Some(images) = source.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)? else { return Ok(None) };
     let mut candidates = Vec::new();
     for image in images {
         let config = require(source, &image.config, staging)?;
@@ -44,10 +44,10 @@ pub(super) fn find_images(
 
 /// Returns Docker's image names by config digest, for an OCI layout that also has a `manifest.json`.
 pub(super) fn names_by_config(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
 ) -> Result<BTreeMap<Digest, Vec<String>>, ImportError> {
-    let images = source.document::<Vec<SavedImage>>(CONTENTS, staging)?.unwrap_or_default();
+    let images = source.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)?.unwrap_or_default();
     let mut names: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for image in images {
         if let (Some(config), Some(tags)) = (source.find(&image.config, staging)?, image.repo_tags) {
@@ -83,6 +83,6 @@ fn describe_layer(layer: &Blob, staging: &Staging<'_>) -> Result<Descriptor, Imp
     Ok(Descriptor::new(compression.layer_media_type(), layer.size, oci_digest(&layer.digest)?))
 }
 
-fn require(source: &Source, path: &str, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
+fn require(source: &ImportSource, path: &str, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
     source.find(path, staging)?.ok_or_else(|| ImportError::Missing { path: path.to_owned() })
 }

@@ -6,7 +6,7 @@ use oci_spec::OciSpecError;
 
 use crate::digest::Digest;
 use crate::image::ImageError;
-use crate::reference::{Reference, ReferenceError};
+use crate::reference::{ImageReference, ReferenceError};
 use crate::store::StoreError;
 
 /// An error importing an image. A failed import leaves nothing visible in the store.
@@ -14,7 +14,7 @@ use crate::store::StoreError;
 pub enum ImportError {
     /// The store's staging area is unusable, for example because it is full or not writable.
     #[error("failed to stage the image import")]
-    Begin(#[source] io::Error),
+    Staging(#[source] io::Error),
     /// The archive is unreadable or truncated.
     #[error("failed to read the image archive")]
     Archive(#[source] io::Error),
@@ -31,9 +31,7 @@ pub enum ImportError {
     NotAnImage,
     /// A manifest or index references a file that is not in the archive.
     #[error("`{path}` not found in the image archive")]
-    Missing {
-        path: String,
-    },
+    Missing { path: String },
     /// A blob's content doesn't match the digest in its name.
     #[error("digest mismatch: `{entry}` in the image archive has digest {actual}")]
     WrongDigest {
@@ -64,9 +62,7 @@ pub enum ImportError {
     },
     /// The archive has no image for the requested platform.
     #[error("the image archive has no image for linux/{architecture}")]
-    Platform {
-        architecture: String,
-    },
+    Platform { architecture: String },
     /// The image's manifest or config is invalid, or the two are inconsistent.
     #[error("invalid image {manifest}")]
     Image {
@@ -86,14 +82,14 @@ pub enum ImportError {
     /// The archive contains multiple images, and none matches the requested name.
     #[error("the image archive contains multiple images, and none is named {wanted} (found: {})", names.join(", "))]
     Ambiguous {
-        wanted: Reference,
+        wanted: ImageReference,
         /// The image names found in the archive.
         names: Vec<String>,
     },
     /// The image's digest differs from the one in the requested reference.
     #[error("digest mismatch: the image archive contains {actual}, expected {wanted}")]
-    Pinned {
-        wanted: Reference,
+    PinMismatch {
+        wanted: ImageReference,
         /// Digest of the manifest in the archive.
         actual: Digest,
     },

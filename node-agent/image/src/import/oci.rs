@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::source::{Source, parse_document};
+use super::source::{ImportSource, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
 use crate::digest::{Blob, Digest};
 
@@ -47,7 +47,7 @@ struct Document {
 
 /// Returns the layout's images for `architecture`, or `None` if the source is not an OCI layout.
 pub(super) fn find_images(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
     architecture: &str,
 ) -> Result<Option<Vec<Candidate>>, ImportError> {
@@ -70,7 +70,7 @@ pub(super) fn find_images(
 }
 
 struct Reader<'r, 's> {
-    source: &'r Source,
+    source: &'r ImportSource,
     staging: &'r mut Staging<'s>,
     architecture: &'r str,
 }

@@ -8,7 +8,7 @@ use super::{Candidate, ImportError, Staging, docker};
 use crate::compression::Decompressed;
 use crate::config::ImageConfig;
 use crate::digest::{Blob, Digest};
-use crate::stream::{Hashing, Limited};
+use crate::stream::{HashingReader, LimitedReader};
 
 /// Stages the tar as a layer, together with a generated config and manifest.
 pub(super) fn build_image(
@@ -29,14 +29,14 @@ pub(super) fn build_image(
         .build()
         .map_err(ImportError::Specification)?;
     let digest = super::stage_json("the image's configuration", &configuration, staging)?;
-    let found = staging.find(&digest).map_err(ImportError::Begin)?;
+    let found = staging.find(&digest).map_err(ImportError::Staging)?;
     let config = found.ok_or_else(|| ImportError::Missing { path: digest.to_string() })?;
     Ok(Candidate { manifest: docker::write_manifest(&config, &[layer], staging)?, names: Vec::new() })
 }
 
 fn uncompressed_digest(layer: &Blob, max_bytes: u64, staging: &Staging<'_>) -> io::Result<Digest> {
     let file = Decompressed::new(staging.open(&layer.digest)?)?;
-    let mut hashing = Hashing::new(Limited::new(file, max_bytes));
+    let mut hashing = HashingReader::new(LimitedReader::new(file, max_bytes));
     io::copy(&mut hashing, &mut io::sink())?;
     Ok(hashing.finish().0)
 }

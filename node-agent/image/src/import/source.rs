@@ -25,20 +25,20 @@ const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", 
 const MAX_LINK_STEPS: usize = 4;
 
 /// The files of the image archive or directory that is being imported.
-pub(crate) enum Source {
+pub(crate) enum ImportSource {
     /// The entries of an archive by path. All of its files are already staged.
-    Archive(BTreeMap<String, Item>),
+    Archive(BTreeMap<String, ArchiveEntry>),
     /// A directory whose files are staged on demand.
     Directory(OwnedFd),
 }
 
 /// A staged file or a link in an image archive.
-pub(crate) enum Item {
+pub(crate) enum ArchiveEntry {
     File(Blob),
     Link(String),
 }
 
-impl Source {
+impl ImportSource {
     /// Reads a possibly compressed archive to the end and stages its files.
     pub(crate) fn read_archive(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let reader = Decompressed::new(reader).map_err(ImportError::Archive)?;
@@ -111,7 +111,7 @@ fn stage_entry(
     path: &str,
     entry: &mut Entry<'_, impl Read>,
     staging: &mut Staging<'_>,
-) -> Result<Option<Item>, ImportError> {
+) -> Result<Option<ArchiveEntry>, ImportError> {
     let kind = entry.header().entry_type();
     if kind.is_file() || kind.is_contiguous() {
         let expected = entry.size();
@@ -120,29 +120,29 @@ fn stage_entry(
         if blob.size != expected {
             return Err(entry_error(io::ErrorKind::UnexpectedEof.into()));
         }
-        return Ok(Some(Item::File(blob)));
+        return Ok(Some(ArchiveEntry::File(blob)));
     }
     let target = entry.link_name_bytes().map(|name| String::from_utf8_lossy(&name).into_owned());
     Ok(match target {
-        Some(target) if kind.is_symlink() => Some(Item::Link(beside(path, &target))),
-        Some(target) if kind.is_hard_link() => Some(Item::Link(clean_path(&target))),
+        Some(target) if kind.is_symlink() => Some(ArchiveEntry::Link(resolve_link(path, &target))),
+        Some(target) if kind.is_hard_link() => Some(ArchiveEntry::Link(clean_path(&target))),
         Some(_) | None => None,
     })
 }
 
-fn follow(items: &BTreeMap<String, Item>, path: &str) -> Option<Blob> {
+fn follow(items: &BTreeMap<String, ArchiveEntry>, path: &str) -> Option<Blob> {
     let mut path = clean_path(path);
     for _ in 0..MAX_LINK_STEPS {
         match items.get(&path)? {
-            Item::File(blob) => return Some(blob.clone()),
-            Item::Link(target) => path.clone_from(target),
+            ArchiveEntry::File(blob) => return Some(blob.clone()),
+            ArchiveEntry::Link(target) => path.clone_from(target),
         }
     }
     None
 }
 
 /// Resolves a symlink's target to a path within the archive. Purely lexical, with no file system access.
-fn beside(link: &str, target: &str) -> String {
+fn resolve_link(link: &str, target: &str) -> String {
     let parent = link.rsplit_once('/').map_or("", |(parent, _)| parent);
     if target.starts_with('/') { clean_path(target) } else { clean_path(&format!("{parent}/{target}")) }
 }
@@ -180,12 +180,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_cleaned_without_leaving_the_root() {
+    fn cleaned_paths_stay_within_root() {
         for (path, clean) in
             [("./a/b", "a/b"), ("/a//b/.", "a/b"), ("../../a", "a"), ("a/../../b", "b"), ("", "")]
         {
             assert_eq!(clean_path(path), clean);
         }
-        assert_eq!(beside("1/layer.tar", "../2/layer.tar"), "2/layer.tar");
+        assert_eq!(resolve_link("1/layer.tar", "../2/layer.tar"), "2/layer.tar");
     }
 }

@@ -11,9 +11,9 @@ use std::io::{self, Read};
 
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::durable::{self, Lock};
+use crate::durable::{self, FileLock};
 use crate::store::ImageStore;
-use crate::stream::{Hashing, Limited};
+use crate::stream::{HashingReader, LimitedReader};
 
 /// The blobs of one import in progress.
 pub(crate) struct Staging<'s> {
@@ -22,13 +22,13 @@ pub(crate) struct Staging<'s> {
     bytes_left: u64,
     dir: TempDir,
     // Dropped after `dir`, so that the next lock holder finds no leftovers.
-    _lock: Lock,
+    _lock: FileLock,
 }
 
 impl<'s> Staging<'s> {
     /// Starts an import that may stage up to `max_bytes`.
     pub(crate) fn begin(store: &'s ImageStore, max_bytes: u64) -> io::Result<Self> {
-        let lock = store.share()?;
+        let lock = store.lock_shared()?;
         let dir = TempDir::with_prefix_in("import-", store.tmp_dir())?;
         Ok(Self { store, sizes: BTreeMap::new(), bytes_left: max_bytes, dir, _lock: lock })
     }
@@ -36,7 +36,8 @@ impl<'s> Staging<'s> {
     /// Stages the reader's entire content as a blob.
     pub(crate) fn add(&mut self, reader: impl Read) -> io::Result<Blob> {
         let mut file = NamedTempFile::new_in(self.dir.path())?;
-        let mut reader = Hashing::new(Limited::new(self.store.reserve.guard(reader), self.bytes_left));
+        let mut reader =
+            HashingReader::new(LimitedReader::new(self.store.reserve.guard(reader), self.bytes_left));
         io::copy(&mut reader, &mut file)?;
         let (digest, size) = reader.finish();
         self.bytes_left -= size;

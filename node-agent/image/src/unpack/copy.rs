@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
 use super::{LayerError, UnpackLimits, layer};
-use crate::files::Files;
+use crate::files::ImageFiles;
 
-impl Files<'_> {
+impl ImageFiles<'_> {
     /// Copies the contents, owner and mode of the image's directory `from` to the directory `to`. Does
     /// nothing if the image has no such directory. `to` must have no concurrent writers.
     pub fn copy_directory(&self, from: &Path, to: &Path) -> Result<(), LayerError> {
         if !self.metadata(from).is_some_and(|found| found.is_dir()) {
             return Ok(());
         }
-        let (reader, writer) = io::pipe().map_err(LayerError::Begin)?;
+        let (reader, writer) = io::pipe().map_err(LayerError::Prepare)?;
         thread::scope(|scope| {
             let packing = scope.spawn(|| self.pack(&self.resolve(from, &[]), writer));
             layer::unpack(reader, to, &UnpackLimits::default())?;

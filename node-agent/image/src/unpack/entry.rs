@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{Dev, FileType, Timespec, makedev};
 use tar::{EntryType, Header};
 
-use crate::pax::{Records, number};
+use crate::pax::{PaxRecords, number};
 
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
@@ -21,20 +21,15 @@ pub enum EntryError {
     Outside,
     /// The tar entry type is not allowed in a layer.
     #[error("unsupported tar entry type `{}`", char::from(*.0))]
-    Kind(u8),
+    UnsupportedType(u8),
     /// A header field, such as an ID, timestamp or link name, has an invalid value.
     #[error("invalid {field} field in the tar header")]
-    Field {
-        field: &'static str,
-    },
+    Field { field: &'static str },
     #[error("failed to read the tar header")]
     Header(#[source] io::Error),
     /// The content is shorter than the header declares.
     #[error("content is truncated after {actual} of {expected} bytes")]
-    Truncated {
-        expected: u64,
-        actual: u64,
-    },
+    Truncated { expected: u64, actual: u64 },
     /// A file system operation failed.
     #[error("failed to {action}")]
     Io {
@@ -47,7 +42,7 @@ pub enum EntryError {
 
 /// The kind of file that a tar entry creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Node {
+pub(super) enum EntryKind {
     Directory,
     File {
         size: u64,
@@ -63,12 +58,12 @@ pub(super) enum Node {
         device: Dev,
     },
     /// A global PAX header, which describes the archive and creates no file.
-    Nothing,
+    GlobalHeader,
 }
 
 /// An entry's owner, mode, modification time and extended attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Metadata {
+pub(super) struct EntryMetadata {
     pub(super) uid: u32,
     pub(super) gid: u32,
     pub(super) mode: u32,
@@ -91,41 +86,41 @@ pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
 }
 
 /// Determines the kind of file that the entry creates.
-pub(super) fn read_node(entry: &tar::Entry<'_, impl Read>) -> Result<Node, EntryError> {
+pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, EntryError> {
     let header = entry.header();
     let link =
         || entry.link_name_bytes().filter(|name| !name.is_empty()).ok_or(EntryError::Field { field: "link" });
     Ok(match header.entry_type() {
-        EntryType::Directory => Node::Directory,
+        EntryType::Directory => EntryKind::Directory,
         // Old archives mark a directory only by a trailing slash.
-        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => Node::Directory,
+        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => EntryKind::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-            Node::File { size: entry.size() }
+            EntryKind::File { size: entry.size() }
         }
-        EntryType::Symlink => Node::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() },
-        EntryType::Link => Node::HardLink { target: relative_path(&link()?)? },
+        EntryType::Symlink => EntryKind::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() },
+        EntryType::Link => EntryKind::HardLink { target: relative_path(&link()?)? },
         EntryType::Char => special(FileType::CharacterDevice, header)?,
         EntryType::Block => special(FileType::BlockDevice, header)?,
-        EntryType::Fifo => Node::Special { kind: FileType::Fifo, device: 0 },
-        EntryType::XGlobalHeader => Node::Nothing,
-        other => return Err(EntryError::Kind(other.as_byte())),
+        EntryType::Fifo => EntryKind::Special { kind: FileType::Fifo, device: 0 },
+        EntryType::XGlobalHeader => EntryKind::GlobalHeader,
+        other => return Err(EntryError::UnsupportedType(other.as_byte())),
     })
 }
 
-fn special(kind: FileType, header: &Header) -> Result<Node, EntryError> {
+fn special(kind: FileType, header: &Header) -> Result<EntryKind, EntryError> {
     let major = header.device_major().map_err(EntryError::Header)?.unwrap_or(0);
     let minor = header.device_minor().map_err(EntryError::Header)?.unwrap_or(0);
-    Ok(Node::Special { kind, device: makedev(major, minor) })
+    Ok(EntryKind::Special { kind, device: makedev(major, minor) })
 }
 
 /// Reads an entry's metadata from its header and PAX records. PAX records take precedence.
-pub(super) fn read_metadata(header: &Header, records: &Records<'_>) -> Result<Metadata, EntryError> {
+pub(super) fn read_metadata(header: &Header, records: &PaxRecords<'_>) -> Result<EntryMetadata, EntryError> {
     let xattr = |(key, value): (&[u8], &[u8])| {
         let name = key.strip_prefix(XATTR_PREFIX).filter(|name| accepted_xattr(name))?;
         Some((std::ffi::OsStr::from_bytes(name).to_owned(), value.to_owned()))
     };
     let raw = header.as_old();
-    Ok(Metadata {
+    Ok(EntryMetadata {
         uid: id(or_zero(&raw.uid, header.uid()), records, "uid")?,
         gid: id(or_zero(&raw.gid, header.gid()), records, "gid")?,
         mode: header.mode().map_err(EntryError::Header)? & 0o7777,
@@ -139,7 +134,7 @@ fn or_zero(field: &[u8], value: io::Result<u64>) -> Option<u64> {
     value.ok().or_else(|| field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0))
 }
 
-fn modified(header: &Header, records: &Records<'_>) -> Option<Timespec> {
+fn modified(header: &Header, records: &PaxRecords<'_>) -> Option<Timespec> {
     match records.get("mtime") {
         Some(text) => parse_time(str::from_utf8(text).ok()?),
         // GNU tar writes a time before 1970 in two's complement.
@@ -151,7 +146,7 @@ fn modified(header: &Header, records: &Records<'_>) -> Option<Timespec> {
 }
 
 /// Reads a UID or GID. Rejects `u32::MAX`, which chown(2) interprets as "leave unchanged".
-fn id(in_header: Option<u64>, records: &Records<'_>, field: &'static str) -> Result<u32, EntryError> {
+fn id(in_header: Option<u64>, records: &PaxRecords<'_>, field: &'static str) -> Result<u32, EntryError> {
     let id = records.get(field).map_or(in_header, number).and_then(|id| u32::try_from(id).ok());
     id.filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
 }
@@ -193,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_decimal_seconds() {
+    fn parses_pax_timestamps() {
         let table = [
             ("12", 12, 0),
             ("12.5", 12, 500_000_000),
@@ -209,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_that_steer_the_host_are_left_out() {
+    fn rejects_host_controlled_xattrs() {
         assert!(accepted_xattr(b"user.note") && accepted_xattr(b"security.capability"));
         assert!(!accepted_xattr(b"trusted.overlay.redirect") && !accepted_xattr(b"security.selinux"));
     }

@@ -4,11 +4,11 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::entry::{EntryError, Node, read_metadata, read_node, relative_path};
-use super::tree::{Place, Tree};
+use super::entry::{EntryError, EntryKind, read_kind, read_metadata, relative_path};
+use super::tree::{LayerTree, TreeLocation};
 use super::{LayerError, UnpackLimits, sparse};
-use crate::pax::Records;
-use crate::stream::{Entry, Limited, each_entry_with_headers};
+use crate::pax::PaxRecords;
+use crate::stream::{Entry, LimitedReader, each_entry_with_headers};
 
 const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 /// Prefix of aufs metadata entries, which appear in archives from old Docker versions.
@@ -17,7 +17,7 @@ const WHITEOUT_PREFIX: &[u8] = b".wh.";
 
 /// Unpacks an uncompressed layer into the empty directory `root`, and reads the archive to its end.
 pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> Result<(), LayerError> {
-    let tree = Tree::new(root).map_err(LayerError::Begin)?;
+    let tree = LayerTree::new(root).map_err(LayerError::Prepare)?;
     let mut unpacker = Unpacker { tree, bytes_left: limits.max_bytes };
     each_entry_with_headers(reader, limits.max_entries, |entry, headers| {
         unpacker.apply(entry, headers).map_err(|cause| LayerError::Entry {
@@ -37,7 +37,7 @@ fn lacks_padding(error: &LayerError) -> bool {
 }
 
 struct Unpacker {
-    tree: Tree,
+    tree: LayerTree,
     /// Remaining allowance for file content. Tracked separately from the archive size, because sparse files
     /// can be larger than their archive entries.
     bytes_left: u64,
@@ -45,29 +45,29 @@ struct Unpacker {
 
 impl Unpacker {
     fn apply<R: Read>(&mut self, entry: &mut Entry<'_, R>, headers: &[u8]) -> Result<(), EntryError> {
-        let records = Records::of_headers(headers).map_err(EntryError::Header)?;
+        let records = PaxRecords::from_headers(headers).map_err(EntryError::Header)?;
         let recorded = records.get("GNU.sparse.name").or_else(|| records.get("path"));
         let path = relative_path(recorded.unwrap_or(&entry.path_bytes()))?;
         let name = path.file_name().unwrap_or_default().as_bytes();
         if name == OPAQUE_MARK {
-            let place = self.tree.place(&path).map_err(io_error("resolve the parent directory"))?;
+            let place = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
             return self.tree.opaque_parent(&place).map_err(io_error("make the directory opaque"));
         }
         if name.starts_with(AUFS_PREFIX) {
             return Ok(());
         }
         match name.strip_prefix(WHITEOUT_PREFIX) {
-            Some(hidden) => self.hide(&path, hidden),
+            Some(hidden) => self.apply_whiteout(&path, hidden),
             None => self.create(&path, entry, &records),
         }
     }
 
-    fn hide(&mut self, mark: &Path, hidden: &[u8]) -> Result<(), EntryError> {
+    fn apply_whiteout(&mut self, mark: &Path, hidden: &[u8]) -> Result<(), EntryError> {
         if matches!(hidden, b"" | b"." | b"..") {
             return Err(EntryError::Outside);
         }
         let path = mark.with_file_name(std::ffi::OsStr::from_bytes(hidden));
-        let place = self.tree.place(&path).map_err(io_error("resolve the parent directory"))?;
+        let place = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
         self.tree.whiteout(&place).map_err(io_error("create the whiteout"))
     }
 
@@ -75,47 +75,47 @@ impl Unpacker {
         &mut self,
         path: &Path,
         entry: &mut Entry<'_, R>,
-        records: &Records<'_>,
+        records: &PaxRecords<'_>,
     ) -> Result<(), EntryError> {
-        let node = read_node(entry)?;
-        if node == Node::Nothing {
+        let node = read_kind(entry)?;
+        if node == EntryKind::GlobalHeader {
             return Ok(());
         }
         let metadata = read_metadata(entry.header(), records)?;
-        let place = self.tree.place(path).map_err(io_error("resolve the parent directory"))?;
+        let place = self.tree.locate(path).map_err(io_error("resolve the parent directory"))?;
         match &node {
-            Node::Nothing => return Ok(()),
-            Node::Directory => {
+            EntryKind::GlobalHeader => return Ok(()),
+            EntryKind::Directory => {
                 self.tree.directory(&place).map_err(io_error("create the directory"))?;
-                self.tree.time_directory(path, metadata.modified);
+                self.tree.defer_directory_time(path, metadata.modified);
             }
-            Node::File { size } => self.write_file(&place, *size, entry, records)?,
-            Node::Symlink { target } => {
+            EntryKind::File { size } => self.write_file(&place, *size, entry, records)?,
+            EntryKind::Symlink { target } => {
                 self.tree.symlink(&place, target).map_err(io_error("create the symbolic link"))?;
             }
-            Node::Special { kind, device } => {
+            EntryKind::Special { kind, device } => {
                 self.tree.special(&place, *kind, *device).map_err(io_error("create the device or FIFO"))?;
             }
             // A hard link shares the metadata that its target already has.
-            Node::HardLink { target } => return self.link(&place, target),
+            EntryKind::HardLink { target } => return self.link(&place, target),
         }
-        let is_symlink = matches!(node, Node::Symlink { .. });
+        let is_symlink = matches!(node, EntryKind::Symlink { .. });
         place.set_metadata(&metadata, is_symlink).map_err(io_error("set owner, mode and attributes"))?;
         place.set_time(metadata.modified).map_err(io_error("set the modification time"))
     }
 
     fn write_file<R: Read>(
         &mut self,
-        place: &Place,
+        place: &TreeLocation,
         expected: u64,
         entry: &mut Entry<'_, R>,
-        records: &Records<'_>,
+        records: &PaxRecords<'_>,
     ) -> Result<(), EntryError> {
         let mut file = self.tree.file(place).map_err(io_error("create the file"))?;
         let has_holes = entry.header().entry_type().is_gnu_sparse();
-        let mut content = Limited::new(entry, self.bytes_left);
+        let mut content = LimitedReader::new(entry, self.bytes_left);
         let written = match sparse::pax_size(records) {
-            Some(size) => sparse::write_parts(&mut content, records, size, &mut file).map(|()| expected),
+            Some(size) => sparse::write_segments(&mut content, records, size, &mut file).map(|()| expected),
             None if has_holes => sparse::write_without_zeros(&mut content, &file),
             None => io::copy(&mut content, &mut file),
         };
@@ -124,8 +124,8 @@ impl Unpacker {
         if actual == expected { Ok(()) } else { Err(EntryError::Truncated { expected, actual }) }
     }
 
-    fn link(&mut self, place: &Place, target: &Path) -> Result<(), EntryError> {
-        let target = self.tree.existing_place(target).map_err(io_error("resolve the hard link target"))?;
+    fn link(&mut self, place: &TreeLocation, target: &Path) -> Result<(), EntryError> {
+        let target = self.tree.locate_existing(target).map_err(io_error("resolve the hard link target"))?;
         self.tree.hard_link(place, &target).map_err(io_error("create the hard link"))
     }
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_may_lack_its_last_padding_but_no_content() {
+    fn accepts_missing_padding_but_not_truncated_content() {
         let mut header = tar::Header::new_ustar();
         header.set_path("file").unwrap();
         header.set_size(5);

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 
-use crate::pax::{BLOCK_BYTES, Records, number};
+use crate::pax::{BLOCK_BYTES, PaxRecords, number};
 
 /// An all-zero file system block, which can be left as a hole.
 const ZEROS: [u8; 4096] = [0; 4096];
@@ -13,14 +13,14 @@ const ZEROS: [u8; 4096] = [0; 4096];
 const MAP_BLOCKS_MAX: usize = 16_384;
 
 /// Returns the file's logical size including holes, if the entry is sparse in one of the PAX formats.
-pub(super) fn pax_size(records: &Records<'_>) -> Option<u64> {
+pub(super) fn pax_size(records: &PaxRecords<'_>) -> Option<u64> {
     number(records.get("GNU.sparse.realsize").or_else(|| records.get("GNU.sparse.size"))?)
 }
 
 /// Writes a PAX-format sparse file, whose archive content is only the data segments between the holes.
-pub(super) fn write_parts(
+pub(super) fn write_segments(
     content: &mut impl Read,
-    records: &Records<'_>,
+    records: &PaxRecords<'_>,
     size: u64,
     file: &mut File,
 ) -> io::Result<()> {
@@ -61,7 +61,7 @@ pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::R
 
 /// Reads the sparse map (offset and length of each segment) from PAX records. Format 0.0 has one record per
 /// number, and format 0.1 has a single list.
-fn recorded_map(records: &Records<'_>) -> Option<Vec<u64>> {
+fn recorded_map(records: &PaxRecords<'_>) -> Option<Vec<u64>> {
     let keys: [&[u8]; 3] = [b"GNU.sparse.offset", b"GNU.sparse.numbytes", b"GNU.sparse.map"];
     let lists = records.iter().filter(|(key, list)| keys.contains(key) && !list.is_empty());
     lists.flat_map(|(_, list)| list.split(|byte| *byte == b',')).map(number).collect()

@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Timespec, lgetxattr};
 use tempfile::TempDir;
 
-use super::entry::Metadata;
-use super::tree::{IMPLIED, IMPLIES, Tree};
+use super::entry::EntryMetadata;
+use super::tree::{HAS_IMPLIED, IMPLIED, LayerTree};
 use super::{UnpackError, UnpackLimits, publish};
-use crate::durable::{Lock, Sharing};
-use crate::files::{Files, is_marked, walk};
+use crate::durable::{FileLock, LockMode};
+use crate::files::{ImageFiles, is_marked, walk};
 use crate::image::Image;
 use crate::store::ImageStore;
 
@@ -34,8 +34,8 @@ impl ImageStore {
     /// Unpacks an image if necessary and returns the layer directories of a container's root file system,
     /// lowest first.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
-        let mut layers = without_repeats(&self.unpack(image, limits)?);
-        if layers.iter().skip(1).any(|layer| is_marked(layer, IMPLIES)) {
+        let mut layers = dedup_layers(&self.unpack(image, limits)?);
+        if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
             let top = self.layer_path(&image.manifest);
             let failed = |cause| UnpackError::Implied { image: image.manifest.clone(), cause };
             self.ensure_implied(&layers, &top).map_err(failed)?;
@@ -48,48 +48,48 @@ impl ImageStore {
         if top.is_dir() {
             return Ok(());
         }
-        let _shared = self.share()?;
+        let _shared = self.lock_shared()?;
         let lock = self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
-        let _alone = Lock::wait(&lock, Sharing::Exclusive)?;
+        let _exclusive = FileLock::acquire(&lock, LockMode::Exclusive)?;
         if top.is_dir() {
             return Ok(());
         }
         let dir = TempDir::with_prefix_in("implied-", self.tmp_dir())?;
-        write_implied(layers, Tree::new(dir.path())?)?;
+        write_implied(layers, LayerTree::new(dir.path())?)?;
         publish(dir.path(), top)
     }
 }
 
 /// Removes duplicate layers, keeping the topmost copy, which has the same effect as all of them. overlayfs
 /// rejects duplicate directories, and many images contain the empty layer several times.
-fn without_repeats(layers: &[PathBuf]) -> Vec<PathBuf> {
+fn dedup_layers(layers: &[PathBuf]) -> Vec<PathBuf> {
     let is_last = |(at, layer): &(usize, &PathBuf)| !layers[at + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
 }
 
-fn write_implied(layers: &[PathBuf], mut tree: Tree) -> io::Result<()> {
-    let mut made = Vec::new();
-    for path in implied(layers)? {
-        let sources = Files::new(layers).sources(&path);
+fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
+    let mut created = Vec::new();
+    for path in implied_directories(layers)? {
+        let sources = ImageFiles::new(layers).sources(&path);
         let listed = sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
         // A higher layer may have removed or replaced the directory.
         let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else { continue };
-        let place = tree.place(&path)?;
+        let place = tree.locate(&path)?;
         tree.directory(&place)?;
-        made.push((path, describe(listed)?));
+        created.push((path, directory_metadata(listed)?));
     }
     // Set metadata last: creating a directory would inherit its parent's ACL and change its parent's mtime.
-    made.iter().try_for_each(|(path, metadata)| {
-        let place = tree.place(path)?;
+    created.iter().try_for_each(|(path, metadata)| {
+        let place = tree.locate(path)?;
         place.set_metadata(metadata, false)?;
         place.set_time(metadata.modified)
     })
 }
 
 /// Returns the implied directories of all layers except the lowest, together with their ancestors.
-fn implied(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
+fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     let mut paths = BTreeSet::new();
-    for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, IMPLIES)) {
+    for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, HAS_IMPLIED)) {
         walk(layer, |entry, metadata| {
             let dir = entry.path();
             let depth = dir.iter().count() - layer.iter().count();
@@ -104,14 +104,14 @@ fn implied(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     Ok(paths)
 }
 
-fn describe(dir: &Path) -> io::Result<Metadata> {
+fn directory_metadata(dir: &Path) -> io::Result<EntryMetadata> {
     let found = dir.symlink_metadata()?;
     let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
     let acl = |name: &str| {
         let length = lgetxattr(dir, name, &mut value[..]).ok()?;
         Some((OsString::from(name), value[..length].to_vec()))
     };
-    Ok(Metadata {
+    Ok(EntryMetadata {
         uid: found.uid(),
         gid: found.gid(),
         mode: found.mode() & 0o7777,

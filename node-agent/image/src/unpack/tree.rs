@@ -18,20 +18,20 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::entry::Metadata;
+use super::entry::EntryMetadata;
 use crate::files::OPAQUE;
 
 /// The xattr that marks a directory as implied: created as a parent, with no entry of its own in the layer.
 pub(super) const IMPLIED: &str = "trusted.dray.implied";
 /// The xattr on a layer's root that indicates that the layer may contain implied directories.
-pub(super) const IMPLIES: &str = "trusted.dray.implies";
+pub(super) const HAS_IMPLIED: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
 /// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may have
 /// affected its `..` checks.
 const MAX_RESOLVE_TRIES: usize = 64;
 
 /// The root of a layer that is being unpacked.
-pub(super) struct Tree {
+pub(super) struct LayerTree {
     root: Rc<OwnedFd>,
     /// The most recently resolved parent directory. Entries are grouped by directory, so this avoids most
     /// lookups.
@@ -41,20 +41,20 @@ pub(super) struct Tree {
 }
 
 /// A location in the tree: an open parent directory and a file name in it.
-pub(super) struct Place {
+pub(super) struct TreeLocation {
     parent: Rc<OwnedFd>,
     name: OsString,
 }
 
 /// The kind of file that already exists at a location.
-enum Occupant {
-    Nobody,
+enum ExistingFile {
+    Absent,
     Directory,
     Whiteout,
     Other,
 }
 
-impl Tree {
+impl LayerTree {
     /// Opens the empty directory `root` as the root of the tree.
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         let fd = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
@@ -63,26 +63,26 @@ impl Tree {
     }
 
     /// Resolves `path` to a location, creating any missing parents as implied directories.
-    pub(super) fn place(&mut self, path: &Path) -> io::Result<Place> {
+    pub(super) fn locate(&mut self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Ok(Place { parent: Rc::clone(&self.root), name: ".".into() });
+            return Ok(TreeLocation { parent: Rc::clone(&self.root), name: ".".into() });
         };
         if let Some((last, fd)) = &self.last_parent
             && last == parent
         {
-            return Ok(Place { parent: Rc::clone(fd), name: name.to_owned() });
+            return Ok(TreeLocation { parent: Rc::clone(fd), name: name.to_owned() });
         }
         let fd = Rc::new(self.ensure_directories(parent)?);
         self.last_parent = Some((parent.to_owned(), Rc::clone(&fd)));
-        Ok(Place { parent: fd, name: name.to_owned() })
+        Ok(TreeLocation { parent: fd, name: name.to_owned() })
     }
 
     /// Resolves `path` to a location. Its parent directories must already exist.
-    pub(super) fn existing_place(&self, path: &Path) -> io::Result<Place> {
+    pub(super) fn locate_existing(&self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::IsADirectory.into());
         };
-        Ok(Place { parent: Rc::new(self.resolve(parent)?), name: name.to_owned() })
+        Ok(TreeLocation { parent: Rc::new(self.resolve(parent)?), name: name.to_owned() })
     }
 
     fn resolve(&self, path: &Path) -> io::Result<OwnedFd> {
@@ -92,7 +92,7 @@ impl Tree {
         for _ in 0..MAX_RESOLVE_TRIES {
             match openat2(&*self.root, path, flags, Mode::empty(), resolve) {
                 Err(Errno::AGAIN) => {}
-                result => return with_path(result?),
+                result => return check_path_length(result?),
             }
         }
         Err(Errno::AGAIN.into())
@@ -109,24 +109,24 @@ impl Tree {
             let parent = Rc::new(self.resolve(&prefix)?);
             prefix.push(component);
             if self.resolve(&prefix).is_err() {
-                let place = Place { parent, name: component.as_os_str().to_owned() };
+                let place = TreeLocation { parent, name: component.as_os_str().to_owned() };
                 place.create_directory_unless_taken()?;
                 place.mark(IMPLIED)?;
-                self.place(Path::new(""))?.mark(IMPLIES)?;
+                self.locate(Path::new(""))?.mark(HAS_IMPLIED)?;
             }
         }
         self.resolve(path)
     }
 
     /// Creates a directory or reuses an existing one. The caller must then set its mode and owner.
-    pub(super) fn directory(&mut self, place: &Place) -> io::Result<()> {
-        match place.occupant()? {
-            Occupant::Nobody | Occupant::Whiteout => place.create_directory_unless_taken(),
-            Occupant::Directory => match lremovexattr(place.path(), IMPLIED) {
+    pub(super) fn directory(&mut self, place: &TreeLocation) -> io::Result<()> {
+        match place.existing_file()? {
+            ExistingFile::Absent | ExistingFile::Whiteout => place.create_directory_unless_taken(),
+            ExistingFile::Directory => match lremovexattr(place.path(), IMPLIED) {
                 Err(Errno::NODATA) => Ok(()),
                 removed => Ok(removed?),
             },
-            Occupant::Other => {
+            ExistingFile::Other => {
                 self.clear(place)?;
                 place.create_directory_unless_taken()
             }
@@ -134,33 +134,33 @@ impl Tree {
     }
 
     /// Creates a file and opens it for writing.
-    pub(super) fn file(&mut self, place: &Place) -> io::Result<File> {
+    pub(super) fn file(&mut self, place: &TreeLocation) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || openat(&*place.parent, &place.name, flags, Mode::RUSR | Mode::WUSR);
         self.replacing(place, create).map(File::from)
     }
 
     /// Creates a symlink without inspecting its target.
-    pub(super) fn symlink(&mut self, place: &Place, target: &OsStr) -> io::Result<()> {
+    pub(super) fn symlink(&mut self, place: &TreeLocation, target: &OsStr) -> io::Result<()> {
         self.replacing(place, || symlinkat(target, &*place.parent, &place.name))
     }
 
     /// Creates a hard link to the existing file `target`.
-    pub(super) fn hard_link(&mut self, place: &Place, target: &Place) -> io::Result<()> {
+    pub(super) fn hard_link(&mut self, place: &TreeLocation, target: &TreeLocation) -> io::Result<()> {
         self.replacing(place, || {
             linkat(&*target.parent, &target.name, &*place.parent, &place.name, AtFlags::empty())
         })
     }
 
     /// Creates a device or a FIFO.
-    pub(super) fn special(&mut self, place: &Place, kind: FileType, device: Dev) -> io::Result<()> {
+    pub(super) fn special(&mut self, place: &TreeLocation, kind: FileType, device: Dev) -> io::Result<()> {
         self.replacing(place, || mknodat(&*place.parent, &place.name, kind, Mode::empty(), device))
     }
 
     /// Creates a whiteout, which hides the lower layers' file at this location.
-    pub(super) fn whiteout(&mut self, place: &Place) -> io::Result<()> {
-        match place.occupant()? {
-            Occupant::Nobody => Ok(mknodat(
+    pub(super) fn whiteout(&mut self, place: &TreeLocation) -> io::Result<()> {
+        match place.existing_file()? {
+            ExistingFile::Absent => Ok(mknodat(
                 &*place.parent,
                 &place.name,
                 FileType::CharacterDevice,
@@ -168,18 +168,18 @@ impl Tree {
                 makedev(0, 0),
             )?),
             // This layer has its own directory with that name. Keep it, and hide the lower layers' contents.
-            Occupant::Directory => place.make_opaque(),
-            Occupant::Whiteout | Occupant::Other => Ok(()),
+            ExistingFile::Directory => place.make_opaque(),
+            ExistingFile::Whiteout | ExistingFile::Other => Ok(()),
         }
     }
 
-    /// Marks the parent directory of `place` as opaque, hiding its contents in lower layers.
-    pub(super) fn opaque_parent(&self, place: &Place) -> io::Result<()> {
-        Place { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
+    /// Marks the parent directory of `locate` as opaque, hiding its contents in lower layers.
+    pub(super) fn opaque_parent(&self, place: &TreeLocation) -> io::Result<()> {
+        TreeLocation { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
     }
 
     /// Records a directory's mtime, which [`finish`](Self::finish) applies.
-    pub(super) fn time_directory(&mut self, path: &Path, modified: Timespec) {
+    pub(super) fn defer_directory_time(&mut self, path: &Path, modified: Timespec) {
         self.directory_times.insert(path.to_owned(), modified);
     }
 
@@ -187,7 +187,7 @@ impl Tree {
     pub(super) fn finish(mut self) -> io::Result<()> {
         for (path, modified) in std::mem::take(&mut self.directory_times) {
             let place =
-                if path.as_os_str().is_empty() { self.place(&path) } else { self.existing_place(&path) };
+                if path.as_os_str().is_empty() { self.locate(&path) } else { self.locate_existing(&path) };
             // A later entry may have replaced the directory or one of its ancestors.
             match place.and_then(|place| place.set_time(modified)) {
                 Err(cause)
@@ -202,7 +202,7 @@ impl Tree {
     }
 
     /// Runs `create`, replacing any existing file. An archive may list a path twice, and the last entry wins.
-    fn replacing<T>(&mut self, place: &Place, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
+    fn replacing<T>(&mut self, place: &TreeLocation, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
         match create() {
             Err(Errno::EXIST) => {
                 self.clear(place)?;
@@ -212,13 +212,13 @@ impl Tree {
         }
     }
 
-    fn clear(&mut self, place: &Place) -> io::Result<()> {
+    fn clear(&mut self, place: &TreeLocation) -> io::Result<()> {
         // The cached parent may be inside the directory being removed.
         self.last_parent = None;
-        match place.occupant()? {
-            Occupant::Nobody => Ok(()),
-            Occupant::Directory => fs::remove_dir_all(place.path()),
-            Occupant::Whiteout | Occupant::Other => {
+        match place.existing_file()? {
+            ExistingFile::Absent => Ok(()),
+            ExistingFile::Directory => fs::remove_dir_all(place.path()),
+            ExistingFile::Whiteout | ExistingFile::Other => {
                 Ok(unlinkat(&*place.parent, &place.name, AtFlags::empty())?)
             }
         }
@@ -227,34 +227,34 @@ impl Tree {
 
 /// Rejects a directory whose real path exceeds `PATH_MAX`. Such a directory is only reachable through
 /// symlinks, and removing its tree would exhaust the stack and file descriptors.
-fn with_path(directory: OwnedFd) -> io::Result<OwnedFd> {
+fn check_path_length(directory: OwnedFd) -> io::Result<OwnedFd> {
     fs::read_link(Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()))?;
     Ok(directory)
 }
 
-impl Place {
+impl TreeLocation {
     /// Returns a `/proc/self/fd` path to this location, for system calls that take no directory descriptor.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.parent.as_raw_fd().to_string()).join(&self.name)
     }
 
-    fn occupant(&self) -> io::Result<Occupant> {
+    fn existing_file(&self) -> io::Result<ExistingFile> {
         let stat = match statat(&*self.parent, &self.name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
-            Err(Errno::NOENT) => return Ok(Occupant::Nobody),
+            Err(Errno::NOENT) => return Ok(ExistingFile::Absent),
             Err(cause) => return Err(cause.into()),
         };
         Ok(match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory => Occupant::Directory,
-            FileType::CharacterDevice if stat.st_rdev == makedev(0, 0) => Occupant::Whiteout,
-            _ => Occupant::Other,
+            FileType::Directory => ExistingFile::Directory,
+            FileType::CharacterDevice if stat.st_rdev == makedev(0, 0) => ExistingFile::Whiteout,
+            _ => ExistingFile::Other,
         })
     }
 
     /// Creates the directory. If it replaces a whiteout, it is marked opaque so that the lower layers stay
     /// hidden.
     fn create_directory_unless_taken(&self) -> io::Result<()> {
-        let whiteout = matches!(self.occupant()?, Occupant::Whiteout);
+        let whiteout = matches!(self.existing_file()?, ExistingFile::Whiteout);
         if whiteout {
             unlinkat(&*self.parent, &self.name, AtFlags::empty())?;
         }
@@ -273,7 +273,7 @@ impl Place {
     }
 
     /// Sets owner, mode and xattrs in that order, because chown(2) clears setuid bits and file capabilities.
-    pub(super) fn set_metadata(&self, metadata: &Metadata, is_symlink: bool) -> io::Result<()> {
+    pub(super) fn set_metadata(&self, metadata: &EntryMetadata, is_symlink: bool) -> io::Result<()> {
         let (uid, gid) = (Uid::from_raw(metadata.uid), Gid::from_raw(metadata.gid));
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         if !is_symlink {

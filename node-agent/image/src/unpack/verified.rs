@@ -17,7 +17,7 @@ impl ImageStore {
         Some(u64::from_le_bytes(value))
     }
 
-    pub(crate) fn note_verified(&self, layer: &Layer, bytes: u64) {
+    pub(crate) fn mark_verified(&self, layer: &Layer, bytes: u64) {
         let blob = self.blob_path(&layer.blob.digest);
         // Best effort: on failure, the blob is verified again next time.
         let _ = setxattr(blob, attribute(layer), &bytes.to_le_bytes(), XattrFlags::empty());

@@ -14,7 +14,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
-use super::number;
+use super::raw_address;
 use dray_linux::bpf::Map;
 
 /// Address of Docker's embedded DNS resolver, which many configuration files hard-code.
@@ -41,7 +41,7 @@ pub(super) const HOOKS: [Hook; 5] =
 
 impl Hook {
     /// The hook's value in the kernel's `enum bpf_attach_type`.
-    pub(super) fn number(self) -> u32 {
+    pub(super) fn attach_type(self) -> u32 {
         match self {
             Hook::Connect4 => 10,
             Hook::Connect6 => 11,
@@ -51,7 +51,7 @@ impl Hook {
         }
     }
 
-    fn is_6(self) -> bool {
+    fn is_ipv6(self) -> bool {
         matches!(self, Hook::Connect6 | Hook::Receive6)
     }
 }
@@ -69,8 +69,8 @@ const MULTIPLY_32: u8 = 0x24;
 const SHIFT_RIGHT_32: u8 = 0x74;
 const REMAINDER_32: u8 = 0x9c;
 const IF_EQUAL: u8 = 0x15;
-const UNLESS_EQUAL_32: u8 = 0x56;
-const GO: u8 = 0x05;
+const IF_NOT_EQUAL_32: u8 = 0x56;
+const JUMP: u8 = 0x05;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
 const LOAD_MAP: u8 = 0x18;
@@ -79,7 +79,7 @@ const LOAD_MAP: u8 = 0x18;
 const MAP_LOOK_UP: i32 = 1;
 const MAP_UPDATE: i32 = 2;
 const RANDOM: i32 = 7;
-const USER_AND_GROUP: i32 = 15;
+const GET_CURRENT_UID_GID: i32 = 15;
 const SOCKET_COOKIE: i32 = 46;
 
 /// Offsets of the address and port fields in `struct bpf_sock_addr`.
@@ -92,11 +92,11 @@ const STACK: u8 = 10;
 
 /// Stack offsets of the keys for the service, backend and reverse NAT maps.
 const SERVICE_KEY: i16 = -4;
-const PLACE_KEY: i16 = -16;
-const ASKED_KEY: i16 = -32;
+const BACKEND_KEY: i16 = -16;
+const REVERSE_NAT_KEY: i16 = -32;
 
 /// Generates the BPF program for each hook.
-pub(super) struct Chooser<'a> {
+pub(super) struct ProgramGenerator<'a> {
     range: Ipv4Net,
     resolver: Ipv4Addr,
     maps: [&'a Map; 3],
@@ -104,39 +104,39 @@ pub(super) struct Chooser<'a> {
 
 /// A BPF program under construction. Jumps to the exit are patched once its position is known.
 #[derive(Default)]
-struct Draft {
+struct Assembler {
     code: Vec<u64>,
     to_end: Vec<usize>,
 }
 
-impl Draft {
+impl Assembler {
     fn add(&mut self, code: u8, to: u8, from: u8, offset: i16, value: i32) {
-        self.code.push(step(code, to, from, offset, value));
+        self.code.push(encode_instruction(code, to, from, offset, value));
     }
 
     /// Emits a conditional jump to the program's exit.
-    fn end_if(&mut self, code: u8, register: u8, value: i32) {
+    fn exit_if(&mut self, code: u8, register: u8, value: i32) {
         self.to_end.push(self.code.len());
         self.add(code, register, 0, 0, value);
     }
 
     /// Emits code that loads a map into register 1 and the address of a stack slot into register 2.
-    fn key(&mut self, map: &Map, place: i16) {
-        let fd = i32::try_from(map.number()).unwrap_or(-1);
+    fn load_map_args(&mut self, map: &Map, stack_offset: i16) {
+        let fd = i32::try_from(map.raw_fd()).unwrap_or(-1);
         self.add(LOAD_MAP, 1, 1, 0, fd);
         self.add(0, 0, 0, 0, 0);
         self.add(MOVE, 2, STACK, 0, 0);
-        self.add(ADD, 2, 0, 0, place.into());
+        self.add(ADD, 2, 0, 0, stack_offset.into());
     }
 
     /// Patches the jump at index `at` to target the next instruction emitted.
-    fn land(&mut self, at: usize) {
+    fn patch_jump(&mut self, at: usize) {
         let distance = i16::try_from(self.code.len() - at - 1).unwrap_or(0);
         self.code[at] |= u64::from(distance.cast_unsigned()) << 16;
     }
 
     fn finish(mut self) -> Vec<u64> {
-        std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.land(at));
+        std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.patch_jump(at));
         // Return 1 to let the system call proceed.
         self.add(SET, 0, 0, 0, 1);
         self.add(EXIT, 0, 0, 0, 0);
@@ -144,72 +144,72 @@ impl Draft {
     }
 }
 
-impl<'a> Chooser<'a> {
-    pub(super) fn new(range: Ipv4Net, resolver: Ipv4Addr, maps: [&'a Map; 3]) -> Chooser<'a> {
-        Chooser { range, resolver, maps }
+impl<'a> ProgramGenerator<'a> {
+    pub(super) fn new(range: Ipv4Net, resolver: Ipv4Addr, maps: [&'a Map; 3]) -> ProgramGenerator<'a> {
+        ProgramGenerator { range, resolver, maps }
     }
 
     /// Generates the program for a hook. Throughout, register 6 points at the `bpf_sock_addr` context and
     /// register 7 holds the IPv4 address.
     pub(super) fn program(&self, hook: Hook) -> Vec<u64> {
-        let mut draft = Draft::default();
+        let mut draft = Assembler::default();
         draft.add(MOVE, 6, 1, 0, 0);
-        let address = if hook.is_6() { ADDRESS_6[3] } else { ADDRESS_4 };
-        if hook.is_6() {
+        let address = if hook.is_ipv6() { ADDRESS_6[3] } else { ADDRESS_4 };
+        if hook.is_ipv6() {
             for (at, wanted) in ADDRESS_6.into_iter().zip([0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])]) {
                 draft.add(LOAD, 1, 6, at, 0);
-                draft.end_if(UNLESS_EQUAL_32, 1, wanted.cast_signed());
+                draft.exit_if(IF_NOT_EQUAL_32, 1, wanted.cast_signed());
             }
         }
         draft.add(LOAD, 7, 6, address, 0);
         match hook {
             Hook::Connect4 | Hook::Connect6 | Hook::Send4 => {
                 self.redirect_dns(&mut draft, address);
-                self.choose(&mut draft, hook, address);
+                self.select_backend(&mut draft, hook, address);
             }
-            Hook::Receive4 | Hook::Receive6 => self.put_back(&mut draft, address),
+            Hook::Receive4 | Hook::Receive6 => self.apply_reverse_nat(&mut draft, address),
         }
         draft.finish()
     }
 
     /// Emits code that replaces Docker's resolver address with the node's. Some DNS clients check the source
     /// of a response even on a connected socket, so the reverse translation is recorded for those too.
-    fn redirect_dns(&self, draft: &mut Draft, address: i16) {
+    fn redirect_dns(&self, draft: &mut Assembler, address: i16) {
         let other_address = draft.code.len();
-        draft.add(UNLESS_EQUAL_32, 7, 0, 0, number(DOCKER_RESOLVER).cast_signed());
+        draft.add(IF_NOT_EQUAL_32, 7, 0, 0, raw_address(DOCKER_RESOLVER).cast_signed());
         draft.add(LOAD, 1, 6, PORT, 0);
-        draft.end_if(UNLESS_EQUAL_32, 1, DNS_PORT.to_be().into());
+        draft.exit_if(IF_NOT_EQUAL_32, 1, DNS_PORT.to_be().into());
         draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.add(SET, 8, 0, 0, number(self.resolver).cast_signed());
+        draft.add(SET, 8, 0, 0, raw_address(self.resolver).cast_signed());
         draft.add(STORE, 6, 8, address, 0);
-        self.remember_asked(draft);
-        draft.end_if(GO, 0, 0);
-        draft.land(other_address);
+        self.record_reverse_nat(draft);
+        draft.exit_if(JUMP, 0, 0);
+        draft.patch_jump(other_address);
     }
 
     /// Emits code that replaces a service IP with the address of one of its tasks.
-    fn choose(&self, draft: &mut Draft, hook: Hook, address: i16) {
+    fn select_backend(&self, draft: &mut Assembler, hook: Hook, address: i16) {
         let [services, places, _] = self.maps;
         draft.add(MOVE, 1, 7, 0, 0);
-        draft.add(AND_32, 1, 0, 0, number(self.range.netmask()).cast_signed());
-        draft.end_if(UNLESS_EQUAL_32, 1, number(self.range.network()).cast_signed());
+        draft.add(AND_32, 1, 0, 0, raw_address(self.range.netmask()).cast_signed());
+        draft.exit_if(IF_NOT_EQUAL_32, 1, raw_address(self.range.network()).cast_signed());
         draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.key(services, SERVICE_KEY);
+        draft.load_map_args(services, SERVICE_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.end_if(IF_EQUAL, 0, 0);
+        draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 8, 0, 0, 0);
-        draft.end_if(IF_EQUAL, 8, 0);
+        draft.exit_if(IF_EQUAL, 8, 0);
         draft.add(LOAD, 1, 0, 4, 0);
-        draft.add(STORE, STACK, 7, PLACE_KEY, 0);
-        draft.add(STORE, STACK, 1, PLACE_KEY + 4, 0);
+        draft.add(STORE, STACK, 7, BACKEND_KEY, 0);
+        draft.add(STORE, STACK, 1, BACKEND_KEY + 4, 0);
         draft.add(LOAD, 1, 0, 8, 0);
         // A container's first uid is derived from its task's address, so it identifies the client on any
         // node.
         draft.add(IF_EQUAL, 1, 0, 4, 0);
-        draft.add(CALL, 0, 0, 0, USER_AND_GROUP);
+        draft.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
         draft.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
         draft.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
-        draft.add(GO, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
+        draft.add(JUMP, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
         if hook == Hook::Send4 {
             // All datagrams of a socket go to the same task.
             draft.add(MOVE, 1, 6, 0, 0);
@@ -221,22 +221,22 @@ impl<'a> Chooser<'a> {
         draft.add(MOVE, 1, 0, 0, 0);
         draft.add(SHIFT_RIGHT_32, 1, 0, 0, 7);
         draft.add(REMAINDER_32, 1, 8, 0, 0);
-        draft.add(STORE, STACK, 1, PLACE_KEY + 8, 0);
-        draft.key(places, PLACE_KEY);
+        draft.add(STORE, STACK, 1, BACKEND_KEY + 8, 0);
+        draft.load_map_args(places, BACKEND_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.end_if(IF_EQUAL, 0, 0);
+        draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 8, 0, 0, 0);
         draft.add(STORE, 6, 8, address, 0);
         if hook == Hook::Send4 {
-            self.remember_asked(draft);
+            self.record_reverse_nat(draft);
         }
     }
 
     /// Emits code that records a reverse translation for this socket, from the address in register 8 to the
     /// one at [`SERVICE_KEY`].
-    fn remember_asked(&self, draft: &mut Draft) {
-        self.asked_key(draft);
-        draft.key(self.maps[2], ASKED_KEY);
+    fn record_reverse_nat(&self, draft: &mut Assembler) {
+        self.reverse_nat_key(draft);
+        draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
         draft.add(MOVE, 3, STACK, 0, 0);
         draft.add(ADD, 3, 0, 0, SERVICE_KEY.into());
         draft.add(SET, 4, 0, 0, 0);
@@ -244,30 +244,30 @@ impl<'a> Chooser<'a> {
     }
 
     /// Emits code that rewrites the source of a reply to the address that the socket originally sent to.
-    fn put_back(&self, draft: &mut Draft, address: i16) {
+    fn apply_reverse_nat(&self, draft: &mut Assembler, address: i16) {
         draft.add(MOVE, 8, 7, 0, 0);
-        self.asked_key(draft);
-        draft.key(self.maps[2], ASKED_KEY);
+        self.reverse_nat_key(draft);
+        draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.end_if(IF_EQUAL, 0, 0);
+        draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 1, 0, 0, 0);
         draft.add(STORE, 6, 1, address, 0);
     }
 
     /// Emits code that builds the reverse NAT key on the stack: socket cookie, task address (register 8) and
     /// port.
-    fn asked_key(&self, draft: &mut Draft) {
+    fn reverse_nat_key(&self, draft: &mut Assembler) {
         draft.add(MOVE, 1, 6, 0, 0);
         draft.add(CALL, 0, 0, 0, SOCKET_COOKIE);
-        draft.add(STORE_64, STACK, 0, ASKED_KEY, 0);
-        draft.add(STORE, STACK, 8, ASKED_KEY + 8, 0);
+        draft.add(STORE_64, STACK, 0, REVERSE_NAT_KEY, 0);
+        draft.add(STORE, STACK, 8, REVERSE_NAT_KEY + 8, 0);
         draft.add(LOAD, 1, 6, PORT, 0);
-        draft.add(STORE, STACK, 1, ASKED_KEY + 12, 0);
+        draft.add(STORE, STACK, 1, REVERSE_NAT_KEY + 12, 0);
     }
 }
 
 /// Encodes a `struct bpf_insn` for a little-endian machine.
-fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
+fn encode_instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }

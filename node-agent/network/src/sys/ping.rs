@@ -15,7 +15,7 @@ use nix::unistd::{ForkResult, fork, write};
 use rustix::fs::{Mode, OFlags, open};
 
 /// The sysctl that lists the groups allowed to open ICMP echo sockets (icmp(7)).
-const SETTING: &std::ffi::CStr = c"/proc/sys/net/ipv4/ping_group_range";
+const PING_GROUP_RANGE: &std::ffi::CStr = c"/proc/sys/net/ipv4/ping_group_range";
 
 /// The range of all group ids in a container.
 const EVERY_GROUP: &[u8] = b"0 65535";
@@ -24,12 +24,12 @@ const EVERY_GROUP: &[u8] = b"0 65535";
 ///
 /// # Errors
 /// Fails if the process has exited or the kernel rejects the write.
-pub fn let_ping(pidfd: impl AsFd) -> io::Result<()> {
+pub fn allow_ping(pidfd: impl AsFd) -> io::Result<()> {
     // SAFETY: the child only makes system calls until it exits. It neither allocates nor takes locks.
     match unsafe { fork()? } {
         ForkResult::Child => {
             let done = setns(&pidfd, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).is_ok()
-                && open(SETTING, OFlags::WRONLY, Mode::empty())
+                && open(PING_GROUP_RANGE, OFlags::WRONLY, Mode::empty())
                     .is_ok_and(|file| write(file, EVERY_GROUP).is_ok());
             // SAFETY: _exit(2) runs no destructors or exit handlers.
             unsafe { libc::_exit(i32::from(!done)) }

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use container_network::{NetNs, NodeNetwork, NodeSpec, Rules, VethSpec, Wire};
+use container_network::{FirewallRules, NetNs, NodeNetwork, NodeSpec, VethSpec, VirtualSwitch};
 use ipnet::Ipv4Net;
 
 /// Address of the external host, which is not a node.
@@ -32,7 +32,7 @@ impl Lab {
     /// Creates `count` nodes with forwarding entries for each other.
     pub(crate) async fn new(count: u8) -> Self {
         let wire = NetNs::create().unwrap();
-        let switch = Wire::ensure(&wire).await.unwrap();
+        let switch = VirtualSwitch::ensure(&wire).await.unwrap();
         let mut nodes = Vec::new();
         for index in 0..count {
             let namespace = NetNs::create().unwrap();
@@ -51,18 +51,19 @@ impl Lab {
     /// other tasks.
     pub(crate) async fn forward(&self, tasks: &[(Ipv4Addr, u8)]) {
         for node in &self.nodes {
-            let wanted = self.elsewhere(node, tasks);
-            for address in node.directed().await.into_keys().filter(|address| !wanted.contains_key(address)) {
-                node.forget(address).await.unwrap();
+            let wanted = self.remote_endpoints(node, tasks);
+            for address in node.endpoints().await.into_keys().filter(|address| !wanted.contains_key(address))
+            {
+                node.remove_endpoint(address).await.unwrap();
             }
             for (address, to) in wanted {
-                node.direct(address, to).await.unwrap();
+                node.set_endpoint(address, to).await.unwrap();
             }
         }
     }
 
     /// Returns the endpoints that are remote for `node`: the other nodes and their tasks.
-    pub(crate) fn elsewhere(
+    pub(crate) fn remote_endpoints(
         &self,
         node: &NodeNetwork,
         tasks: &[(Ipv4Addr, u8)],
@@ -73,7 +74,12 @@ impl Lab {
     }
 
     /// Creates a container whose traffic is blocked.
-    pub(crate) async fn shielded(&self, node: usize, instance: &str, address: Ipv4Addr) -> Container {
+    pub(crate) async fn blocked_container(
+        &self,
+        node: usize,
+        instance: &str,
+        address: Ipv4Addr,
+    ) -> Container {
         let namespace = NetNs::create().unwrap();
         let container = Container { namespace, instance: instance.to_owned(), address };
         self.nodes[node].ensure_veth(&container.spec(), &container.namespace).await.unwrap();
@@ -82,19 +88,19 @@ impl Lab {
 
     /// Creates a container whose traffic is unblocked.
     pub(crate) async fn container(&self, node: usize, instance: &str, address: Ipv4Addr) -> Container {
-        let container = self.shielded(node, instance, address).await;
-        self.nodes[node].lower_shield(instance, address).await.unwrap();
+        let container = self.blocked_container(node, instance, address).await;
+        self.nodes[node].unblock_ingress(instance, address).await.unwrap();
         container
     }
 }
 
 /// Returns the firewall rules for a lab node that runs these containers.
-pub(crate) fn rules(lab: &Lab, containers: &[&Container]) -> Rules {
-    Rules {
-        here: containers.iter().map(|container| container.address).collect(),
+pub(crate) fn rules(lab: &Lab, containers: &[&Container]) -> FirewallRules {
+    FirewallRules {
+        local_tasks: containers.iter().map(|container| container.address).collect(),
         instances: containers.iter().map(|one| (one.instance.clone(), one.address)).collect(),
         nodes: lab.nodes.iter().map(|node| (node.spec().underlay, node.spec().overlay.addr())).collect(),
-        ..Rules::default()
+        ..FirewallRules::default()
     }
 }
 
@@ -138,16 +144,16 @@ pub(crate) fn spec(node: u8) -> NodeSpec {
 }
 
 /// Writes `said` to one end of a connection and asserts that the other end receives it.
-pub(crate) fn tell(from: &mut TcpStream, to: &mut TcpStream, said: &[u8]) {
-    from.write_all(said).unwrap();
-    assert_eq!(hear(to, said.len()), said);
+pub(crate) fn assert_delivers(from: &mut TcpStream, to: &mut TcpStream, data: &[u8]) {
+    from.write_all(data).unwrap();
+    assert_eq!(read_bytes(to, data.len()), data);
 }
 
 /// Reads exactly `length` bytes.
-pub(crate) fn hear(stream: &mut TcpStream, length: usize) -> Vec<u8> {
-    let mut heard = vec![0; length];
-    stream.read_exact(&mut heard).unwrap();
-    heard
+pub(crate) fn read_bytes(stream: &mut TcpStream, length: usize) -> Vec<u8> {
+    let mut received = vec![0; length];
+    stream.read_exact(&mut received).unwrap();
+    received
 }
 
 pub(crate) fn v4(address: SocketAddr) -> SocketAddrV4 {

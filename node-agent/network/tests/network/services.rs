@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::thread;
 
-use container_network::{Service, Services};
+use container_network::{Service, ServiceTable};
 use ipnet::Ipv4Net;
 
 const SHOP: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 5);
@@ -15,10 +15,10 @@ const TASKS: [Ipv4Addr; 3] =
 
 /// A threaded cgroup that individual test threads can enter, removed on drop. It has to be a child of the
 /// process's own cgroup.
-struct Group(PathBuf);
+struct TestCgroup(PathBuf);
 
-impl Group {
-    fn new(name: &str) -> Group {
+impl TestCgroup {
+    fn new(name: &str) -> TestCgroup {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let mut mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
         let mount = mounts.find(|mount| mount[2] == "cgroup2").expect("a cgroup2 mount");
@@ -28,7 +28,7 @@ impl Group {
         let dir = PathBuf::from(mount[1]).join(own).join(name);
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("cgroup.type"), "threaded").unwrap();
-        Group(dir)
+        TestCgroup(dir)
     }
 
     /// Runs `work` on a thread inside the cgroup.
@@ -41,7 +41,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for TestCgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);
     }
@@ -58,12 +58,12 @@ fn service(tasks: &[Ipv4Addr], sticky: bool) -> Service {
 }
 
 #[test]
-fn connections_to_a_service_go_to_its_tasks() {
-    let group = Group::new("tcp");
+fn connections_are_balanced_across_tasks() {
+    let group = TestCgroup::new("tcp");
     let listeners = TASKS.map(|task| TcpListener::bind((task, 0)).unwrap());
     let port = listeners[0].local_addr().unwrap().port();
     let listeners = [listeners[0].try_clone().unwrap(), TcpListener::bind((TASKS[1], port)).unwrap()];
-    let mut services = Services::new().unwrap();
+    let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     let connect =
@@ -77,7 +77,7 @@ fn connections_to_a_service_go_to_its_tasks() {
     // Connect with an IPv4-mapped address, as Java does.
     assert_eq!(reached(8, (SHOP.to_ipv6_mapped(), port).into()).iter().sum::<usize>(), 8);
     // One task is removed, and a new agent replaces the programs.
-    let mut services = Services::new().unwrap();
+    let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[1..2], true))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     assert_eq!(reached(8, (SHOP, port).into()), [0, 8, 0]);
@@ -85,11 +85,11 @@ fn connections_to_a_service_go_to_its_tasks() {
 }
 
 #[test]
-fn a_client_of_a_sticky_service_gets_the_same_task() {
-    let group = Group::new("sticky");
+fn session_affinity_keeps_same_task() {
+    let group = TestCgroup::new("sticky");
     let port = TcpListener::bind((TASKS[0], 0)).unwrap().local_addr().unwrap().port();
     let _listeners = TASKS.map(|task| TcpListener::bind((task, port)).unwrap());
-    let mut services = Services::new().unwrap();
+    let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS, true))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     let peer = || group.run(move || TcpStream::connect((SHOP, port)).unwrap().peer_addr().unwrap());
@@ -98,11 +98,11 @@ fn a_client_of_a_sticky_service_gets_the_same_task() {
 }
 
 #[test]
-fn answers_of_a_datagram_service_come_from_the_service() {
-    let group = Group::new("udp");
+fn udp_replies_come_from_service_ip() {
+    let group = TestCgroup::new("udp");
     let server = UdpSocket::bind((TASKS[0], 0)).unwrap();
     let port = server.local_addr().unwrap().port();
-    let mut services = Services::new().unwrap();
+    let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..1], false))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     for own in ["0.0.0.0:0", "[::]:0"] {
@@ -121,11 +121,11 @@ fn answers_of_a_datagram_service_come_from_the_service() {
 }
 
 #[test]
-fn the_address_of_dockers_resolver_leads_to_the_nodes() {
-    let group = Group::new("dns");
+fn docker_dns_address_redirects_to_resolver() {
+    let group = TestCgroup::new("dns");
     let (udp, _tcp) = (UdpSocket::bind((RESOLVER, 53)).unwrap(), TcpListener::bind((RESOLVER, 53)).unwrap());
     udp.set_read_timeout(Some(std::time::Duration::from_secs(20))).unwrap();
-    let services = Services::new().unwrap();
+    let services = ServiceTable::new().unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     let docker = SocketAddr::from(([127, 0, 0, 11], 53));
     group.run(|| {
@@ -146,25 +146,25 @@ fn the_address_of_dockers_resolver_leads_to_the_nodes() {
 }
 
 #[test]
-fn many_services_take_little_time() {
-    let mut services = Services::new().unwrap();
+fn handles_many_services() {
+    let mut services = ServiceTable::new().unwrap();
     let address = |number: u16| Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 89, 0, 0)) + u32::from(number));
     let mut wanted: std::collections::BTreeMap<_, _> =
         (1..=1000).map(|n| (address(n), service(&[SHOP; 10], false))).collect();
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     services.replace(&wanted).unwrap();
-    let all = began.elapsed();
+    let all = started.elapsed();
     wanted.insert(address(7), service(&TASKS, false));
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     services.replace(&wanted).unwrap();
-    eprintln!("1,000 services with 10 tasks each: {all:?}; one change: {:?}", began.elapsed());
+    eprintln!("1,000 services with 10 tasks each: {all:?}; one change: {:?}", started.elapsed());
     services.replace(&[].into()).unwrap();
 }
 
 #[test]
-fn without_a_table_nobody_answers() {
-    let group = Group::new("none");
-    let services = Services::new().unwrap();
+fn non_service_addresses_are_unchanged() {
+    let group = TestCgroup::new("none");
+    let services = ServiceTable::new().unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
     let (mut near, listener) = (None, TcpListener::bind((TASKS[0], 0)).unwrap());
     let to = listener.local_addr().unwrap();

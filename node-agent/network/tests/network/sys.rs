@@ -48,7 +48,7 @@ pub(crate) struct Connection {
 }
 
 /// Saves a connection's state and closes its socket in repair mode, so that the peer notices nothing.
-pub(crate) fn take(stream: TcpStream) -> Connection {
+pub(crate) fn dump_connection(stream: TcpStream) -> Connection {
     let fd = stream.as_raw_fd();
     set(fd, libc::TCP_REPAIR, &ON);
     let sequence = |queue: i32| {
@@ -71,7 +71,7 @@ pub(crate) fn take(stream: TcpStream) -> Connection {
 }
 
 /// Restores a connection in the calling thread's network namespace.
-pub(crate) fn give(connection: &Connection) -> TcpStream {
+pub(crate) fn restore_connection(connection: &Connection) -> TcpStream {
     let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap();
     let raw = fd.as_raw_fd();
     set(raw, libc::TCP_REPAIR, &ON);
@@ -114,7 +114,7 @@ fn get<T: Copy>(fd: i32, option: i32) -> T {
 }
 
 /// Opens a packet socket for all protocols on a container's `eth0`.
-fn frames(container: &NetNs) -> OwnedFd {
+fn packet_socket(container: &NetNs) -> OwnedFd {
     let open = || {
         let every = libc::c_int::from(u16::try_from(libc::ETH_P_ALL).unwrap().to_be());
         // SAFETY: socket(2) takes no pointers; the descriptor is new.
@@ -136,12 +136,12 @@ fn frames(container: &NetNs) -> OwnedFd {
 
 /// Sends a raw frame from a container.
 pub(crate) fn send_frame(container: &NetNs, frame: &[u8]) {
-    assert_eq!(nix::unistd::write(frames(container), frame).unwrap(), frame.len());
+    assert_eq!(nix::unistd::write(packet_socket(container), frame).unwrap(), frame.len());
 }
 
 /// Runs `send` and returns whether `frame` then arrives at the container.
 pub(crate) fn arrives(container: &NetNs, frame: &[u8], send: impl FnOnce()) -> bool {
-    let mut heard = File::from(frames(container));
+    let mut heard = File::from(packet_socket(container));
     send();
     let mut buffer = [0; 2048];
     let deadline = Instant::now() + Duration::from_millis(150);

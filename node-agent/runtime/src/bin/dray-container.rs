@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use container_runtime::{Bundle, Event, Runtime};
+use container_runtime::{Bundle, Runtime, ShimEvent};
 
 fn main() -> ExitCode {
     if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
@@ -14,7 +14,7 @@ fn main() -> ExitCode {
     if command != "run" {
         return usage();
     }
-    match run_to_the_end(containers, run, bundle) {
+    match run_to_completion(containers, run, bundle) {
         Ok(code) => ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
         Err(error) => {
             eprintln!("dray-container: {error}");
@@ -29,13 +29,13 @@ fn usage() -> ExitCode {
 }
 
 /// Runs the bundle's container until it exits and returns the exit code. Its state is kept for inspection.
-fn run_to_the_end(containers: &str, run: &str, bundle: &str) -> Result<i32, Box<dyn std::error::Error>> {
+fn run_to_completion(containers: &str, run: &str, bundle: &str) -> Result<i32, Box<dyn std::error::Error>> {
     let bundle: Bundle = serde_json::from_slice(&std::fs::read(bundle)?)?;
     let container = Runtime::new(PathBuf::from(containers), PathBuf::from(run))?.create(&bundle)?;
     let mut events = container.events()?;
     container.start()?;
     while let Some(event) = events.next()? {
-        if let Event::Exited { exit } = event {
+        if let ShimEvent::Exited { exit } = event {
             return Ok(exit.code);
         }
     }

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use thiserror::Error;
 
-use super::{Cgroup, Controller, Hierarchy, Version};
+use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
 
 /// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,20 +41,13 @@ pub enum CgroupError {
         cause: io::Error,
     },
     #[error("cgroup controller {controller:?} is not available on this node")]
-    Missing {
-        controller: Controller,
-    },
+    Missing { controller: Controller },
     /// Current memory usage exceeds the requested limit.
     #[error("the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB")]
-    InUse {
-        used_mib: u64,
-        wanted_mib: u64,
-    },
+    InUse { used_mib: u64, wanted_mib: u64 },
     /// The freeze timed out, usually because a process is blocked on a disk or a network filesystem.
     #[error("cgroup {path} did not freeze within {seconds} s", seconds = CGROUP_TIMEOUT.as_secs())]
-    NotFrozen {
-        path: PathBuf,
-    },
+    NotFrozen { path: PathBuf },
     #[error("failed to remove cgroup {path}")]
     Remove {
         path: PathBuf,
@@ -80,15 +73,15 @@ impl Cgroup {
 
     /// Opens the descriptors that a new process needs to join the cgroup, since that process may not see the
     /// cgroup filesystem.
-    pub(crate) fn open_entry(&self) -> Result<Entry, CgroupError> {
-        let mut entry = Entry { birthplace: None, doors: Vec::new() };
+    pub(crate) fn open_joiner(&self) -> Result<CgroupJoiner, CgroupError> {
+        let mut entry = CgroupJoiner { v2_dir: None, v1_tasks_files: Vec::new() };
         for hierarchy in &self.hierarchies {
             match hierarchy.version {
-                Version::V1 => entry.doors.push(Door::open(&hierarchy.dir)?),
-                Version::V2 => {
+                CgroupVersion::V1 => entry.v1_tasks_files.push(TasksFile::open(&hierarchy.dir)?),
+                CgroupVersion::V2 => {
                     let path = hierarchy.dir.clone();
                     let dir = File::open(&path).map_err(|cause| CgroupError::Read { path, cause })?;
-                    entry.birthplace = Some(dir.into());
+                    entry.v2_dir = Some(dir.into());
                 }
             }
         }
@@ -126,7 +119,7 @@ impl Cgroup {
     /// exist.
     pub fn kill_all(&self) -> Result<(), CgroupError> {
         let freezer = self.freezer()?;
-        if freezer.version == Version::V2 && write_existing(&freezer.dir.join("cgroup.kill"), "1")? {
+        if freezer.version == CgroupVersion::V2 && write_existing(&freezer.dir.join("cgroup.kill"), "1")? {
             return Ok(());
         }
         for pid in self.pids()? {
@@ -135,8 +128,8 @@ impl Cgroup {
         }
         match freezer.version {
             // A process frozen by the v1 freezer handles the signal only once thawed.
-            Version::V1 => write_existing(&freezer.dir.join("freezer.state"), "THAWED").map(drop),
-            Version::V2 => Ok(()),
+            CgroupVersion::V1 => write_existing(&freezer.dir.join("freezer.state"), "THAWED").map(drop),
+            CgroupVersion::V2 => Ok(()),
         }
     }
 
@@ -185,21 +178,21 @@ impl Cgroup {
 /// not fork meanwhile. This type avoids the delay: on v2 the process is cloned directly into the cgroup, and
 /// on v1 it moves its own only thread.
 #[derive(Debug)]
-pub(crate) struct Entry {
-    birthplace: Option<OwnedFd>,
-    doors: Vec<Door>,
+pub(crate) struct CgroupJoiner {
+    v2_dir: Option<OwnedFd>,
+    v1_tasks_files: Vec<TasksFile>,
 }
 
-impl Entry {
+impl CgroupJoiner {
     /// The v2 cgroup directory to clone the process into. See [`crate::sys::CloneOptions`].
-    pub(crate) fn birthplace(&self) -> Option<BorrowedFd<'_>> {
-        self.birthplace.as_ref().map(AsFd::as_fd)
+    pub(crate) fn v2_dir(&self) -> Option<BorrowedFd<'_>> {
+        self.v2_dir.as_ref().map(AsFd::as_fd)
     }
 
     /// Moves the calling process into the v1 hierarchies, which don't support `CLONE_INTO_CGROUP`. Also
     /// closes the cgroup descriptors, because host directories must not stay open in a container.
-    pub(crate) fn pass(self) -> Result<(), CgroupError> {
-        self.doors.iter().try_for_each(|door| {
+    pub(crate) fn join(self) -> Result<(), CgroupError> {
+        self.v1_tasks_files.iter().try_for_each(|door| {
             // "0" means the calling thread.
             let moved = rustix::io::write(&door.file, b"0");
             moved
@@ -211,12 +204,12 @@ impl Entry {
 
 /// An open cgroup v1 `tasks` file. The kernel checks writes against the credentials of the opener.
 #[derive(Debug)]
-struct Door {
+struct TasksFile {
     path: PathBuf,
     file: File,
 }
 
-impl Door {
+impl TasksFile {
     fn open(dir: &Path) -> Result<Self, CgroupError> {
         let path = dir.join("tasks");
         match OpenOptions::new().write(true).open(&path) {
@@ -228,10 +221,10 @@ impl Door {
 
 fn write_freezer(freezer: &Hierarchy, frozen: bool) -> Result<(), CgroupError> {
     let (file, value) = match (freezer.version, frozen) {
-        (Version::V1, true) => ("freezer.state", "FROZEN"),
-        (Version::V1, false) => ("freezer.state", "THAWED"),
-        (Version::V2, true) => ("cgroup.freeze", "1"),
-        (Version::V2, false) => ("cgroup.freeze", "0"),
+        (CgroupVersion::V1, true) => ("freezer.state", "FROZEN"),
+        (CgroupVersion::V1, false) => ("freezer.state", "THAWED"),
+        (CgroupVersion::V2, true) => ("cgroup.freeze", "1"),
+        (CgroupVersion::V2, false) => ("cgroup.freeze", "0"),
     };
     let path = freezer.dir.join(file);
     fs::write(&path, value).map_err(|cause| CgroupError::Write { path, cause })
@@ -239,8 +232,8 @@ fn write_freezer(freezer: &Hierarchy, frozen: bool) -> Result<(), CgroupError> {
 
 fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
     let (file, line) = match freezer.version {
-        Version::V1 => ("freezer.state", "FROZEN"),
-        Version::V2 => ("cgroup.events", "frozen 1"),
+        CgroupVersion::V1 => ("freezer.state", "FROZEN"),
+        CgroupVersion::V2 => ("cgroup.events", "frozen 1"),
     };
     let path = freezer.dir.join(file);
     let text = fs::read_to_string(&path).map_err(|cause| CgroupError::Read { path, cause })?;

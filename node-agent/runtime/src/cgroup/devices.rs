@@ -8,8 +8,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use super::{Cgroup, CgroupError, Controller, Version};
-use crate::devices::NODES;
+use super::{Cgroup, CgroupError, CgroupVersion, Controller};
+use crate::devices::DEFAULT_DEVICES;
 use dray_linux::bpf::attach_device_program;
 
 // BPF opcodes (RFC 9669).
@@ -28,11 +28,11 @@ const READ_OR_WRITE: u32 = 6 << 16;
 impl Cgroup {
     /// Applies the device allowlist to this cgroup and its descendants. Idempotent.
     pub fn confine_devices(&self) -> Result<(), CgroupError> {
-        let v2 = self.hierarchies.iter().find(|hierarchy| hierarchy.version == Version::V2);
-        let hierarchy = v2.map_or_else(|| self.needed(Controller::Devices), Ok)?;
+        let v2 = self.hierarchies.iter().find(|hierarchy| hierarchy.version == CgroupVersion::V2);
+        let hierarchy = v2.map_or_else(|| self.require_hierarchy(Controller::Devices), Ok)?;
         let confined = match hierarchy.version {
-            Version::V1 => write_rules(&hierarchy.dir),
-            Version::V2 => {
+            CgroupVersion::V1 => write_rules(&hierarchy.dir),
+            CgroupVersion::V2 => {
                 File::open(&hierarchy.dir).and_then(|dir| attach_device_program(dir.as_fd(), &program()))
             }
         };
@@ -43,7 +43,10 @@ impl Cgroup {
 /// The (major, minor) numbers of allowed character devices: those in `/dev`, `ptmx`, and all
 /// pseudo-terminals.
 fn allowed() -> impl Iterator<Item = (u32, Option<u32>)> {
-    NODES.into_iter().map(|(_, major, minor)| (major, Some(minor))).chain([(5, Some(2)), (136, None)])
+    DEFAULT_DEVICES
+        .into_iter()
+        .map(|(_, major, minor)| (major, Some(minor)))
+        .chain([(5, Some(2)), (136, None)])
 }
 
 fn write_rules(dir: &Path) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::fs;
 use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
-use super::{Cgroup, CgroupError, Controller, Version};
+use super::{Cgroup, CgroupError, CgroupVersion, Controller};
 
 /// Per-second I/O limits of a cgroup on one block device. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ impl Cgroup {
     /// # Errors
     /// Fails if the cgroup has no I/O controller, or the kernel lacks `CONFIG_BLK_DEV_THROTTLING`.
     pub fn limit_io(&self, device: u64, rates: IoRates) -> Result<(), CgroupError> {
-        let hierarchy = self.needed(Controller::Io)?;
+        let hierarchy = self.require_hierarchy(Controller::Io)?;
         writes(hierarchy.version, rates).into_iter().try_for_each(|(file, limit)| {
             let (path, line) =
                 (hierarchy.dir.join(file), format!("{}:{} {limit}", major(device), minor(device)));
@@ -34,7 +34,7 @@ impl Cgroup {
 }
 
 /// Returns each control file with the value to write after the device number.
-fn writes(version: Version, IoRates { bytes, requests }: IoRates) -> Vec<(String, String)> {
+fn writes(version: CgroupVersion, IoRates { bytes, requests }: IoRates) -> Vec<(String, String)> {
     let all = [
         ("read_bps", "rbps", bytes[0]),
         ("write_bps", "wbps", bytes[1]),
@@ -42,8 +42,8 @@ fn writes(version: Version, IoRates { bytes, requests }: IoRates) -> Vec<(String
         ("write_iops", "wiops", requests[1]),
     ];
     let write = |(v1, v2, rate): (&str, &str, Option<u64>)| match version {
-        Version::V1 => (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string()),
-        Version::V2 => {
+        CgroupVersion::V1 => (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string()),
+        CgroupVersion::V2 => {
             ("io.max".into(), format!("{v2}={}", rate.map_or("max".into(), |rate| rate.to_string())))
         }
     };
@@ -58,7 +58,7 @@ mod tests {
     fn both_versions_set_and_remove_limits() {
         let rates = IoRates { bytes: [None, Some(1 << 20)], requests: [Some(50), None] };
         let limits = |version| writes(version, rates).into_iter().map(|(_, limit)| limit).collect::<Vec<_>>();
-        assert_eq!(limits(Version::V1), ["0", "1048576", "50", "0"]);
-        assert_eq!(limits(Version::V2), ["rbps=max", "wbps=1048576", "riops=50", "wiops=max"]);
+        assert_eq!(limits(CgroupVersion::V1), ["0", "1048576", "50", "0"]);
+        assert_eq!(limits(CgroupVersion::V2), ["rbps=max", "wbps=1048576", "riops=50", "wiops=max"]);
     }
 }

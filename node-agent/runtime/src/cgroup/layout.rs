@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use thiserror::Error;
 
-use super::{Cgroup, Controller, Hierarchy, Version};
+use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
 use crate::id::InstanceId;
 
 /// The leaf cgroup that the agent moves itself into on cgroup v2, where a cgroup that delegates controllers
@@ -35,9 +35,7 @@ pub enum LayoutError {
     #[error("no cgroup hierarchy with a freezer is mounted")]
     NoFreezer,
     #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
-    BadPath {
-        path: PathBuf,
-    },
+    BadPath { path: PathBuf },
     /// Creating a directory or writing a control file failed.
     #[error("failed to write {path}")]
     Write {
@@ -73,7 +71,7 @@ impl CgroupRoot {
         if relative.as_os_str().is_empty() || !relative.components().all(plain) {
             return Err(LayoutError::BadPath { path: path.to_owned() });
         }
-        Ok(Self { root: below(&own, relative), own })
+        Ok(Self { root: child_cgroup(&own, relative), own })
     }
 
     /// Creates the containers' parent cgroup and, on cgroup v2, delegates the controllers to it. Idempotent.
@@ -82,10 +80,10 @@ impl CgroupRoot {
     /// cannot delegate controllers.
     pub fn ensure(&self) -> Result<(), LayoutError> {
         for (own, root) in self.own.hierarchies.iter().zip(&self.root.hierarchies) {
-            make_dir(&root.dir)?;
+            create_dir(&root.dir)?;
             let wanted = delegated(root);
             if !wanted.is_empty() {
-                leave_own(own)?;
+                move_to_leaf(own)?;
                 delegate(own, root, &wanted)?;
             }
         }
@@ -104,7 +102,7 @@ impl CgroupRoot {
     /// Returns the cgroup of a container that has I/O limits, without creating it.
     #[must_use]
     pub fn instance_with_io(&self, instance: &InstanceId) -> Cgroup {
-        below(&self.root, Path::new(instance.as_str()))
+        child_cgroup(&self.root, Path::new(instance.as_str()))
     }
 
     /// The parent cgroup shared by all containers.
@@ -114,12 +112,12 @@ impl CgroupRoot {
     }
 }
 
-fn below(cgroup: &Cgroup, relative: &Path) -> Cgroup {
+fn child_cgroup(cgroup: &Cgroup, relative: &Path) -> Cgroup {
     let deeper = |h: &Hierarchy| Hierarchy { dir: h.dir.join(relative), ..h.clone() };
     Cgroup { hierarchies: cgroup.hierarchies.iter().map(deeper).collect() }
 }
 
-fn make_dir(dir: &Path) -> Result<(), LayoutError> {
+fn create_dir(dir: &Path) -> Result<(), LayoutError> {
     fs::create_dir_all(dir).map_err(|cause| LayoutError::Write { path: dir.to_owned(), cause })
 }
 
@@ -130,7 +128,7 @@ fn write(path: PathBuf, text: &str) -> Result<(), LayoutError> {
 /// Returns the `cgroup.subtree_control` value that enables the required v2 controllers for children of
 /// `root`.
 fn delegated(root: &Hierarchy) -> String {
-    if root.version == Version::V1 {
+    if root.version == CgroupVersion::V1 {
         return String::new();
     }
     let name = |controller: &Controller| match controller {
@@ -144,12 +142,12 @@ fn delegated(root: &Hierarchy) -> String {
 
 /// Moves this process from `own` into a leaf cgroup, unless `own` is the root cgroup, which may both contain
 /// processes and delegate.
-fn leave_own(own: &Hierarchy) -> Result<(), LayoutError> {
+fn move_to_leaf(own: &Hierarchy) -> Result<(), LayoutError> {
     if own.dir == own.mount_point {
         return Ok(());
     }
     let leaf = own.dir.join(AGENT_LEAF);
-    make_dir(&leaf)?;
+    create_dir(&leaf)?;
     write(leaf.join("cgroup.procs"), "0")
 }
 
@@ -178,12 +176,12 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
     for mount in mountinfo.lines().filter_map(parse_mount) {
         let mut controllers = match mount.version {
-            Version::V1 => v1_controllers(&mount.options),
-            Version::V2 => v2_purposes(&v2_controllers(&mount.point)),
+            CgroupVersion::V1 => v1_controllers(&mount.options),
+            CgroupVersion::V2 => parse_v2_controllers(&v2_controllers(&mount.point)),
         };
         controllers
             .retain(|c| !hierarchies.iter().any(|h| h.version == mount.version && h.controllers.contains(c)));
-        let key = if mount.version == Version::V2 { "" } else { mount.first_option() };
+        let key = if mount.version == CgroupVersion::V2 { "" } else { mount.first_option() };
         let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
         if let (Some((_, path)), false) = (own, controllers.is_empty()) {
             let dir = mount.directory_of(path);
@@ -203,10 +201,10 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
 fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
-        .filter(|h| h.version == Version::V2)
+        .filter(|h| h.version == CgroupVersion::V2)
         .flat_map(|h| h.controllers.iter().copied().chain([Controller::Devices]))
         .collect();
-    for hierarchy in hierarchies.iter_mut().filter(|h| h.version == Version::V1) {
+    for hierarchy in hierarchies.iter_mut().filter(|h| h.version == CgroupVersion::V1) {
         hierarchy.controllers.retain(|controller| !v2.contains(controller));
     }
     hierarchies.retain(|hierarchy| !hierarchy.controllers.is_empty());
@@ -223,7 +221,7 @@ fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
 }
 
 struct CgroupMount<'a> {
-    version: Version,
+    version: CgroupVersion,
     /// The part of the hierarchy that is mounted.
     root: &'a str,
     point: PathBuf,
@@ -240,8 +238,10 @@ impl CgroupMount<'_> {
     /// may have moved into earlier.
     fn directory_of(&self, path: &str) -> PathBuf {
         let path = match self.version {
-            Version::V1 => path,
-            Version::V2 => path.strip_suffix(AGENT_LEAF).map_or(path, |parent| parent.trim_end_matches('/')),
+            CgroupVersion::V1 => path,
+            CgroupVersion::V2 => {
+                path.strip_suffix(AGENT_LEAF).map_or(path, |parent| parent.trim_end_matches('/'))
+            }
         };
         let inside = Path::new(path).strip_prefix(self.root).unwrap_or(Path::new(""));
         if inside.as_os_str().is_empty() { self.point.clone() } else { self.point.join(inside) }
@@ -254,8 +254,8 @@ fn parse_mount(line: &str) -> Option<CgroupMount<'_>> {
     let (left, right) = line.split_once(" - ")?;
     let mut right = right.split(' ');
     let version = match right.next()? {
-        "cgroup" => Version::V1,
-        "cgroup2" => Version::V2,
+        "cgroup" => CgroupVersion::V1,
+        "cgroup2" => CgroupVersion::V2,
         _other => return None,
     };
     let options = right.nth(1).unwrap_or_default().split(',').collect();
@@ -282,7 +282,7 @@ fn v1_controllers(options: &[&str]) -> Vec<Controller> {
 
 /// Maps v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes CPU
 /// accounting.
-fn v2_purposes(offered: &str) -> Vec<Controller> {
+fn parse_v2_controllers(offered: &str) -> Vec<Controller> {
     let mut purposes = vec![Controller::Freezer];
     for name in offered.split_whitespace() {
         match name {
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hybrid_layout_uses_v1_controllers_and_the_v2_freezer() {
+    fn hybrid_uses_v1_controllers_and_v2_freezer() {
         let cgroup = own_cgroup(HYBRID, HYBRID_SELF, &|_| String::new());
         assert_eq!(
             describe(&cgroup),
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_v2_mount_the_v1_freezer_is_used() {
+    fn falls_back_to_v1_freezer() {
         let mounts: String =
             HYBRID.lines().filter(|l| !l.contains("cgroup2")).map(|l| format!("{l}\n")).collect();
         let cgroup = own_cgroup(&mounts, HYBRID_SELF, &|_| String::new());
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pure_v2_layout_is_one_hierarchy_for_everything() {
+    fn pure_v2_uses_one_hierarchy() {
         let cgroup =
             own_cgroup(V2, "0::/system.slice/dray.service\n", &|_| "cpuset cpu io memory pids\n".into());
         assert_eq!(
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaf_an_agent_has_moved_into_is_not_its_own_cgroup() {
+    fn strips_agent_leaf() {
         for (path, dir) in
             [("/x.service/dray-agent", "/sys/fs/cgroup/x.service"), ("/dray-agent", "/sys/fs/cgroup")]
         {
@@ -366,14 +366,14 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_of_a_part_is_looked_at_from_that_part() {
+    fn resolves_path_in_subtree_mount() {
         let mounts = "25 30 0:22 /outer /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
         let cgroup = own_cgroup(mounts, "0::/outer/inner\n", &|_| "memory".into());
         assert_eq!(cgroup.hierarchies[0].dir, Path::new("/sys/fs/cgroup/inner"));
     }
 
     #[test]
-    fn a_root_that_leads_elsewhere_is_refused() {
+    fn rejects_invalid_root_path() {
         for path in ["", "/", "../up", "a/../../b", "/../x"] {
             let refused = CgroupRoot::discover(Path::new(path));
             assert!(matches!(refused, Err(LayoutError::BadPath { .. })), "{path:?}: {refused:?}");

@@ -9,7 +9,7 @@ use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
 
 use super::control::{read_existing, write_existing};
-use super::{Cgroup, CgroupError, Controller, Hierarchy, PIDS, Version};
+use super::{Cgroup, CgroupError, CgroupVersion, Controller, DEFAULT_PIDS_LIMIT, Hierarchy};
 
 /// Default CPU quota period, the same as the kernel's.
 const DEFAULT_PERIOD_US: u64 = 100_000;
@@ -23,7 +23,7 @@ const NO_LIMIT: i64 = -1;
 /// Minimum CPU quota that the kernel accepts, in microseconds.
 const QUOTA_MIN_US: u64 = 1_000;
 
-/// Shortest period that [`CpuQuota::of_millis`] chooses, in microseconds.
+/// Shortest period that [`CpuQuota::from_millis`] chooses, in microseconds.
 const PERIOD_MIN_US: u64 = 20_000;
 
 /// Maximum CPU period that the kernel accepts, in microseconds.
@@ -41,7 +41,7 @@ pub enum CpuClass {
 
 /// A container's resource limits. `None` means unlimited, or the kernel's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Limits {
+pub struct CgroupLimits {
     /// Relative weight under CPU contention. 1024 corresponds to a request of one CPU.
     pub cpu_shares: Option<u64>,
     /// CPU time per period, microseconds.
@@ -64,7 +64,7 @@ pub struct CpuQuota {
     pub period_us: u64,
 }
 
-impl From<&LinuxResources> for Limits {
+impl From<&LinuxResources> for CgroupLimits {
     fn from(resources: &LinuxResources) -> Self {
         let positive = |value: Option<i64>| value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0);
         let cpu = resources.cpu().as_ref();
@@ -84,7 +84,7 @@ impl CpuQuota {
     /// Creates a quota from millicores, using the shortest period that the minimum quota allows, to keep
     /// throttling pauses short.
     #[must_use]
-    pub fn of_millis(cpu_millis: u64) -> Self {
+    pub fn from_millis(cpu_millis: u64) -> Self {
         let quota_us = (cpu_millis * PERIOD_MIN_US / 1000).max(QUOTA_MIN_US);
         let period_us = (quota_us * 1000 / cpu_millis.max(1)).clamp(PERIOD_MIN_US, PERIOD_MAX_US);
         Self { quota_us: Some(quota_us), period_us }
@@ -100,7 +100,7 @@ impl CpuQuota {
 impl Cgroup {
     /// Applies the limits that are set and leaves the others unchanged. Idempotent, and works on a running
     /// container.
-    pub fn apply_limits(&self, limits: &Limits) -> Result<(), CgroupError> {
+    pub fn apply_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
         if let Some(shares) = limits.cpu_shares {
             self.set_cpu_shares(shares)?;
         }
@@ -112,12 +112,12 @@ impl Cgroup {
             self.set_memory_max(Some(bytes))?;
         }
         if let Some(bytes) = limits.memory_reservation_bytes {
-            let memory = self.needed(Controller::Memory)?;
-            memory.memory().set_soft_limit(signed(bytes)).map_err(memory.failed())?;
+            let memory = self.require_hierarchy(Controller::Memory)?;
+            memory.memory().set_soft_limit(signed(bytes)).map_err(memory.error_mapper())?;
         }
         if let Some(pids) = limits.pids {
-            let hierarchy = self.needed(Controller::Pids)?;
-            hierarchy.pids().set_pid_max(MaxValue::Value(signed(pids))).map_err(hierarchy.failed())?;
+            let hierarchy = self.require_hierarchy(Controller::Pids)?;
+            hierarchy.pids().set_pid_max(MaxValue::Value(signed(pids))).map_err(hierarchy.error_mapper())?;
         }
         Ok(())
     }
@@ -126,20 +126,20 @@ impl Cgroup {
     ///
     /// # Errors
     /// Fails if a control file cannot be written, or if current memory usage exceeds the new limit.
-    pub fn replace_limits(&self, limits: &Limits) -> Result<(), CgroupError> {
-        let memory = self.needed(Controller::Memory)?;
+    pub fn replace_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
+        let memory = self.require_hierarchy(Controller::Memory)?;
         limits.memory_bytes.map_or(Ok(()), |limit| self.check_uses_at_most(limit))?;
         self.set_cpu_shares(limits.cpu_shares.unwrap_or(DEFAULT_SHARES))?;
         let period_us = limits.cpu_period_us.unwrap_or(DEFAULT_PERIOD_US);
         self.set_cpu_quota(CpuQuota { quota_us: limits.cpu_quota_us, period_us })?;
         self.set_memory_max(limits.memory_bytes)?;
         // The reservation is a soft limit on v1 but a protection on v2, so the unset values differ.
-        let unreserved = if memory.version == Version::V1 { NO_LIMIT } else { 0 };
+        let unreserved = if memory.version == CgroupVersion::V1 { NO_LIMIT } else { 0 };
         let reservation = limits.memory_reservation_bytes.map_or(unreserved, signed);
-        memory.memory().set_soft_limit(reservation).map_err(memory.failed())?;
-        let pids = self.needed(Controller::Pids)?;
-        let most = MaxValue::Value(signed(limits.pids.unwrap_or(PIDS)));
-        pids.pids().set_pid_max(most).map_err(pids.failed())
+        memory.memory().set_soft_limit(reservation).map_err(memory.error_mapper())?;
+        let pids = self.require_hierarchy(Controller::Pids)?;
+        let most = MaxValue::Value(signed(limits.pids.unwrap_or(DEFAULT_PIDS_LIMIT)));
+        pids.pids().set_pid_max(most).map_err(pids.error_mapper())
     }
 
     /// Sets the aggregate memory and PID limits for all child cgroups, leaving swap limits unchanged.
@@ -148,15 +148,19 @@ impl Cgroup {
     /// # Errors
     /// Fails if a control file cannot be written, or if memory usage exceeds the limit, since setting it on
     /// v2 would OOM-kill.
-    pub fn limit_together(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
-        self.apply_limits(&Limits { pids: Some(pids), ..Limits::default() })?;
+    pub fn set_aggregate_limits(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
+        self.apply_limits(&CgroupLimits { pids: Some(pids), ..CgroupLimits::default() })?;
         self.check_uses_at_most(memory_bytes)?;
-        let memory = self.needed(Controller::Memory)?;
-        memory.memory().set_limit(signed(memory_bytes)).map_err(memory.failed())
+        let memory = self.require_hierarchy(Controller::Memory)?;
+        memory.memory().set_limit(signed(memory_bytes)).map_err(memory.error_mapper())
     }
 
     fn check_uses_at_most(&self, memory_bytes: u64) -> Result<(), CgroupError> {
-        match self.needed(Controller::Memory)?.anonymous_bytes().filter(|used| *used > memory_bytes) {
+        match self
+            .require_hierarchy(Controller::Memory)?
+            .anonymous_bytes()
+            .filter(|used| *used > memory_bytes)
+        {
             Some(used) => Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 }),
             None => Ok(()),
         }
@@ -165,7 +169,7 @@ impl Cgroup {
     /// Sets the container's CPU scheduling class. Does nothing before Linux 5.15 or if the cgroup does not
     /// exist.
     pub fn set_cpu_class(&self, class: CpuClass) -> Result<(), CgroupError> {
-        let file = self.needed(Controller::Cpu)?.dir.join("cpu.idle");
+        let file = self.require_hierarchy(Controller::Cpu)?.dir.join("cpu.idle");
         let (present, wanted) = (read_existing(&file)?, if class == CpuClass::Idle { "1" } else { "0" });
         let exists = !present.is_empty() && (present.trim() == wanted || write_existing(&file, wanted)?);
         match class {
@@ -176,57 +180,57 @@ impl Cgroup {
 
     /// Reads the current CPU quota.
     pub fn cpu_quota(&self) -> Result<CpuQuota, CgroupError> {
-        let hierarchy = self.needed(Controller::Cpu)?;
+        let hierarchy = self.require_hierarchy(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
         // -1 means unlimited.
-        let quota_us = u64::try_from(cpu.cfs_quota().map_err(hierarchy.failed())?).ok();
-        Ok(CpuQuota { quota_us, period_us: cpu.cfs_period().map_err(hierarchy.failed())? })
+        let quota_us = u64::try_from(cpu.cfs_quota().map_err(hierarchy.error_mapper())?).ok();
+        Ok(CpuQuota { quota_us, period_us: cpu.cfs_period().map_err(hierarchy.error_mapper())? })
     }
 
     /// Sets the CPU quota. Works on a running container.
     pub fn set_cpu_quota(&self, quota: CpuQuota) -> Result<(), CgroupError> {
-        let hierarchy = self.needed(Controller::Cpu)?;
+        let hierarchy = self.require_hierarchy(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
         // On v1, each write is validated against the parent cgroup, so lift the quota while the period
         // changes.
         cpu.set_cfs_quota(-1)
             .and_then(|()| cpu.set_cfs_period(quota.period_us))
             .and_then(|()| cpu.set_cfs_quota(quota.quota_us.map_or(-1, signed)))
-            .map_err(hierarchy.failed())
+            .map_err(hierarchy.error_mapper())
     }
 
     fn set_cpu_shares(&self, shares: u64) -> Result<(), CgroupError> {
-        let hierarchy = self.needed(Controller::Cpu)?;
+        let hierarchy = self.require_hierarchy(Controller::Cpu)?;
         let value = match hierarchy.version {
-            Version::V1 => shares,
-            Version::V2 => weight_of_shares(shares),
+            CgroupVersion::V1 => shares,
+            CgroupVersion::V2 => weight_of_shares(shares),
         };
-        hierarchy.cpu().set_shares(value).map_err(hierarchy.failed())
+        hierarchy.cpu().set_shares(value).map_err(hierarchy.error_mapper())
     }
 
     /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend it. The swap
     /// limit is skipped on kernels without swap accounting.
     fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
-        let hierarchy = self.needed(Controller::Memory)?;
+        let hierarchy = self.require_hierarchy(Controller::Memory)?;
         let memory = hierarchy.memory();
         // v1 limits memory plus swap. v2 limits swap alone.
         let (swap_file, swap_max) = match hierarchy.version {
-            Version::V1 => ("memory.memsw.limit_in_bytes", bytes.map_or(NO_LIMIT, signed)),
-            Version::V2 => ("memory.swap.max", if bytes.is_some() { 0 } else { NO_LIMIT }),
+            CgroupVersion::V1 => ("memory.memsw.limit_in_bytes", bytes.map_or(NO_LIMIT, signed)),
+            CgroupVersion::V2 => ("memory.swap.max", if bytes.is_some() { 0 } else { NO_LIMIT }),
         };
         let bytes = bytes.map_or(NO_LIMIT, signed);
         if !hierarchy.dir.join(swap_file).exists() {
-            return memory.set_limit(bytes).map_err(hierarchy.failed());
+            return memory.set_limit(bytes).map_err(hierarchy.error_mapper());
         }
         // Memory plus swap must never be below the memory limit, so lift it first.
         memory
             .set_memswap_limit(NO_LIMIT)
             .and_then(|()| memory.set_limit(bytes))
             .and_then(|()| memory.set_memswap_limit(swap_max))
-            .map_err(hierarchy.failed())
+            .map_err(hierarchy.error_mapper())
     }
 
-    pub(super) fn needed(&self, controller: Controller) -> Result<&Hierarchy, CgroupError> {
+    pub(super) fn require_hierarchy(&self, controller: Controller) -> Result<&Hierarchy, CgroupError> {
         self.hierarchy(controller).ok_or(CgroupError::Missing { controller })
     }
 }
@@ -251,7 +255,7 @@ mod tests {
 
     /// Creates a fake single-hierarchy cgroup from regular files, so both cgroup versions can be tested on
     /// any machine.
-    fn cgroup(dir: &Path, version: Version, files: &[(&str, &str)]) -> Cgroup {
+    fn cgroup(dir: &Path, version: CgroupVersion, files: &[(&str, &str)]) -> Cgroup {
         files.iter().for_each(|(file, text)| fs::write(dir.join(file), text).expect("write"));
         let controllers = vec![Controller::Cpu, Controller::Memory, Controller::Pids];
         let dir = dir.to_owned();
@@ -267,8 +271,8 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_has_its_file_in_both_interfaces() {
-        let limits = Limits {
+    fn writes_all_limits_on_v1_and_v2() {
+        let limits = CgroupLimits {
             cpu_shares: Some(1024),
             cpu_quota_us: Some(50_000),
             cpu_period_us: None,
@@ -289,7 +293,7 @@ mod tests {
             assert_eq!(cgroup.cpu_quota().expect("quota"), free);
         };
         check(
-            Version::V1,
+            CgroupVersion::V1,
             &[("memory.memsw.limit_in_bytes", "5")],
             &[
                 ("cpu.cfs_period_us", "100000"),
@@ -302,7 +306,7 @@ mod tests {
             ],
         );
         check(
-            Version::V2,
+            CgroupVersion::V2,
             &[("cpu.max", "max 100000\n"), ("memory.swap.max", "max\n")],
             &[
                 ("cpu.max", "50000 100000"),
@@ -316,16 +320,16 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_can_get_other_limits_and_lose_them() {
+    fn replace_limits_resets_unset_limits() {
         let check = |version, before: &[(&str, &str)], expected: &[(&str, &str)]| {
             let dir = tempfile::tempdir().expect("a directory");
             let cgroup = cgroup(dir.path(), version, before);
-            cgroup.replace_limits(&Limits::default()).expect("no limits");
+            cgroup.replace_limits(&CgroupLimits::default()).expect("no limits");
             let written = files(dir.path());
             for (file, text) in expected {
                 assert_eq!(written.get(*file).map(String::as_str), Some(*text), "{file}");
             }
-            let tight = Limits { memory_bytes: Some(1 << 20), ..Limits::default() };
+            let tight = CgroupLimits { memory_bytes: Some(1 << 20), ..CgroupLimits::default() };
             let error = cgroup.replace_limits(&tight).expect_err("usage exceeds the limit");
             assert_eq!(
                 error.to_string(),
@@ -334,7 +338,7 @@ mod tests {
             assert_eq!(files(dir.path()), written, "a rejected update must not change any file");
         };
         check(
-            Version::V1,
+            CgroupVersion::V1,
             &[("memory.memsw.limit_in_bytes", "5"), ("memory.stat", "cache 9\ntotal_rss 2097152\n")],
             &[
                 ("cpu.cfs_quota_us", "-1"),
@@ -346,7 +350,7 @@ mod tests {
             ],
         );
         check(
-            Version::V2,
+            CgroupVersion::V2,
             &[("cpu.max", "5 100000\n"), ("memory.swap.max", "0\n"), ("memory.stat", "anon 2097152\n")],
             &[
                 ("cpu.max", "max 100000"),
@@ -359,39 +363,43 @@ mod tests {
     }
 
     #[test]
-    fn no_limits_write_nothing_and_a_kernel_may_not_account_for_swap() {
-        for version in [Version::V1, Version::V2] {
+    fn skips_unset_limits_and_missing_swap_accounting() {
+        for version in [CgroupVersion::V1, CgroupVersion::V2] {
             let dir = tempfile::tempdir().expect("a directory");
             let cgroup = cgroup(dir.path(), version, &[]);
-            cgroup.apply_limits(&Limits::default()).expect("no limits");
+            cgroup.apply_limits(&CgroupLimits::default()).expect("no limits");
             assert!(files(dir.path()).is_empty());
-            cgroup.apply_limits(&Limits { memory_bytes: Some(1), ..Limits::default() }).expect("a limit");
+            cgroup
+                .apply_limits(&CgroupLimits { memory_bytes: Some(1), ..CgroupLimits::default() })
+                .expect("a limit");
             assert_eq!(files(dir.path()).len(), 1);
         }
     }
 
     #[test]
-    fn a_file_that_can_not_be_written_is_named() {
+    fn write_error_names_file() {
         let dir = tempfile::tempdir().expect("a directory");
-        let cgroup = cgroup(&dir.path().join("gone"), Version::V1, &[]);
-        let error = cgroup.apply_limits(&Limits { pids: Some(5), ..Limits::default() }).expect_err("gone");
+        let cgroup = cgroup(&dir.path().join("gone"), CgroupVersion::V1, &[]);
+        let error = cgroup
+            .apply_limits(&CgroupLimits { pids: Some(5), ..CgroupLimits::default() })
+            .expect_err("gone");
         let path = dir.path().join("gone/pids.max");
         let expected = format!("failed to write {}: No such file or directory (os error 2)", path.display());
         assert_eq!(container_checkpoint::chain(&error), expected);
     }
 
     #[test]
-    fn shares_cover_the_whole_range_of_weights() {
+    fn shares_map_to_full_weight_range() {
         assert_eq!([0, 2, 1024, 262_144, u64::MAX].map(weight_of_shares), [1, 1, 39, 10_000, 10_000]);
     }
 
     #[test]
-    fn millis_make_a_quota_that_the_kernel_takes() {
+    fn quota_from_millis_is_within_kernel_bounds() {
         let quotas =
-            [0, 5, 50, 500, 4000].map(CpuQuota::of_millis).map(|quota| (quota.quota_us, quota.period_us));
+            [0, 5, 50, 500, 4000].map(CpuQuota::from_millis).map(|quota| (quota.quota_us, quota.period_us));
         let small = [(Some(1_000), 1_000_000), (Some(1_000), 200_000), (Some(1_000), 20_000)];
         assert_eq!(quotas[..3], small);
         assert_eq!(quotas[3..], [(Some(10_000), 20_000), (Some(80_000), 20_000)]);
-        assert_eq!(CpuQuota::of_millis(500).cpu_millis(), Some(500));
+        assert_eq!(CpuQuota::from_millis(500).cpu_millis(), Some(500));
     }
 }

@@ -10,11 +10,11 @@ use std::path::Path;
 use cgroups_rs::{flat_keyed_to_hashmap, nested_keyed_to_hashmap};
 
 use super::control::{is_gone, read_existing};
-use super::{Cgroup, CgroupError, Controller, Hierarchy, Version, system_error};
+use super::{Cgroup, CgroupError, CgroupVersion, Controller, Hierarchy, system_error};
 
 /// A snapshot of a container's resource usage. Values that the node does not account for are zero or `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
+pub struct CgroupUsage {
     /// Cumulative CPU time across all CPUs, in microseconds.
     pub cpu_us: u64,
     /// Cumulative time throttled by the CPU quota, in microseconds.
@@ -30,14 +30,14 @@ pub struct Usage {
     /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
     /// Disk I/O. `None` without the v2 `io` controller, because v1 `blkio` counts nothing (as of Linux 6.18).
-    pub io: Option<Io>,
+    pub io: Option<IoUsage>,
     /// Pressure stall information (PSI). `None` if no v2 hierarchy is mounted or the kernel has PSI disabled.
     pub pressure: Option<Pressure>,
 }
 
 /// Cumulative disk I/O of a cgroup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Io {
+pub struct IoUsage {
     pub read_bytes: u64,
     pub written_bytes: u64,
 }
@@ -56,9 +56,12 @@ pub struct Pressure {
 
 impl Cgroup {
     /// Reads the cgroup's current usage. A removed cgroup reports zeros.
-    pub fn usage(&self) -> Result<Usage, CgroupError> {
-        let mut usage =
-            Usage { oom_kills: self.oom_kills()?, pressure: self.pressure()?, ..Usage::default() };
+    pub fn usage(&self) -> Result<CgroupUsage, CgroupError> {
+        let mut usage = CgroupUsage {
+            oom_kills: self.oom_kills()?,
+            pressure: self.pressure()?,
+            ..CgroupUsage::default()
+        };
         if let Some(hierarchy) = self.hierarchy(Controller::Cpu) {
             usage.throttled_us = throttled_us(hierarchy)?;
         }
@@ -82,8 +85,8 @@ impl Cgroup {
     pub fn oom_kills(&self) -> Result<u64, CgroupError> {
         let Some(hierarchy) = self.hierarchy(Controller::Memory) else { return Ok(0) };
         let file = match hierarchy.version {
-            Version::V1 => "memory.oom_control",
-            Version::V2 => "memory.events",
+            CgroupVersion::V1 => "memory.oom_control",
+            CgroupVersion::V2 => "memory.events",
         };
         keyed(&hierarchy.dir, file, "oom_kill")
     }
@@ -99,17 +102,18 @@ impl Cgroup {
         };
         Ok(match version {
             // v1 does not record whose limit caused a kill. Its peak usage includes page cache.
-            Version::V1 => {
+            CgroupVersion::V1 => {
                 number(dir, "memory.max_usage_in_bytes")? + SLACK_BYTES
                     >= number(dir, "memory.limit_in_bytes")?
             }
-            Version::V2 => keyed(dir, "memory.events", "oom")? > 0,
+            CgroupVersion::V2 => keyed(dir, "memory.events", "oom")? > 0,
         })
     }
 
     /// Reads the PSI files, which the v2 hierarchy provides even if all controllers are on v1.
     fn pressure(&self) -> Result<Option<Pressure>, CgroupError> {
-        let Some(tree) = self.hierarchies.iter().find(|hierarchy| hierarchy.version == Version::V2) else {
+        let Some(tree) = self.hierarchies.iter().find(|hierarchy| hierarchy.version == CgroupVersion::V2)
+        else {
             return Ok(None);
         };
         let waited_us = |file: &str| {
@@ -124,23 +128,23 @@ impl Cgroup {
 
 fn throttled_us(hierarchy: &Hierarchy) -> Result<u64, CgroupError> {
     match hierarchy.version {
-        Version::V1 => Ok(keyed(&hierarchy.dir, "cpu.stat", "throttled_time")? / 1000),
-        Version::V2 => keyed(&hierarchy.dir, "cpu.stat", "throttled_usec"),
+        CgroupVersion::V1 => Ok(keyed(&hierarchy.dir, "cpu.stat", "throttled_time")? / 1000),
+        CgroupVersion::V2 => keyed(&hierarchy.dir, "cpu.stat", "throttled_usec"),
     }
 }
 
 fn cpu_us(hierarchy: &Hierarchy) -> Result<u64, CgroupError> {
     match hierarchy.version {
-        Version::V1 => Ok(number(&hierarchy.dir, "cpuacct.usage")? / 1000),
-        Version::V2 => keyed(&hierarchy.dir, "cpu.stat", "usage_usec"),
+        CgroupVersion::V1 => Ok(number(&hierarchy.dir, "cpuacct.usage")? / 1000),
+        CgroupVersion::V2 => keyed(&hierarchy.dir, "cpu.stat", "usage_usec"),
     }
 }
 
 /// Returns `[charged, working set, unreclaimable]` memory in bytes.
 fn memory_bytes(hierarchy: &Hierarchy) -> Result<[u64; 3], CgroupError> {
     let (file, prefix) = match hierarchy.version {
-        Version::V1 => ("memory.usage_in_bytes", "total_"),
-        Version::V2 => ("memory.current", ""),
+        CgroupVersion::V1 => ("memory.usage_in_bytes", "total_"),
+        CgroupVersion::V2 => ("memory.current", ""),
     };
     let (charged, stat) =
         (number(&hierarchy.dir, file)?, parsed(&hierarchy.dir, "memory.stat", flat_keyed_to_hashmap)?);
@@ -149,13 +153,13 @@ fn memory_bytes(hierarchy: &Hierarchy) -> Result<[u64; 3], CgroupError> {
 }
 
 /// Sums I/O over all devices. `None` if the io controller is not delegated to this cgroup.
-fn io(hierarchy: &Hierarchy) -> Result<Option<Io>, CgroupError> {
+fn io(hierarchy: &Hierarchy) -> Result<Option<IoUsage>, CgroupError> {
     if !hierarchy.dir.join("io.stat").exists() {
         return Ok(None);
     }
     let devices = nested(&hierarchy.dir, "io.stat")?;
     let sum = |key| devices.values().map(|device| value(device, key)).sum();
-    Ok(Some(Io { read_bytes: sum("rbytes"), written_bytes: sum("wbytes") }))
+    Ok(Some(IoUsage { read_bytes: sum("rbytes"), written_bytes: sum("wbytes") }))
 }
 
 /// Reads the value of `key` from a flat-keyed cgroup file (`key value` lines).
@@ -197,17 +201,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transfers_of_all_devices_are_added() {
+    fn sums_io_over_devices() {
         let dir = tempfile::tempdir().expect("a directory");
         let place = dir.path().to_owned();
         let controllers = vec![Controller::Io];
         let hierarchy =
-            Hierarchy { version: Version::V2, controllers, mount_point: place.clone(), dir: place };
+            Hierarchy { version: CgroupVersion::V2, controllers, mount_point: place.clone(), dir: place };
         assert_eq!(io(&hierarchy).expect("read"), None);
         // The kernel prints a device without statistics on the same line as the next device.
         let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n259:70000 rbytes=1 wbytes=0 rios=1\n";
         fs::write(dir.path().join("io.stat"), text).expect("write");
-        let expected = Io { read_bytes: 4097, written_bytes: 512 };
+        let expected = IoUsage { read_bytes: 4097, written_bytes: 512 };
         assert_eq!(io(&hierarchy).expect("read"), Some(expected));
     }
 }

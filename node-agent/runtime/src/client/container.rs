@@ -1,24 +1,24 @@
 //! The agent's handle to one container. Each method sends a request to the container's shim.
 
-use crate::protocol::{Refusal, Reply, Request, RequestError};
+use crate::protocol::{Refusal, RequestError, ShimReply, ShimRequest};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use container_checkpoint::SealedStore;
-use container_checkpoint::pager::supply::Line;
+use container_checkpoint::pager::supply::PagerConnection;
 
 use crate::channel::Channel;
-use crate::exec::{Exec, ExecError, ExecRequest, Job};
+use crate::exec::{Exec, ExecError, ExecJob, ExecRequest};
 use crate::id::InstanceId;
-use crate::state::{Hook, Phase, State};
+use crate::state::{ContainerPhase, RestoreHook, ShimState};
 
-use super::events::Events;
-use crate::pidfd::Process;
+use super::events::ContainerEvents;
+use crate::pidfd::ProcessHandle;
 
 /// Timeout for a shim's reply. The slowest request, a freeze, times out after 5 s.
-const SHIM_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to a container's shim. Each request opens its own connection, so the handle can be shared between
 /// threads.
@@ -32,7 +32,7 @@ pub struct Container {
 /// The stdio streams of a container's init process. Both descriptors are non-blocking.
 #[derive(Debug)]
 pub struct Attachment {
-    /// The container's output. Each read returns one packet for [`crate::Heard::parse`].
+    /// The container's output. Each read returns one packet for [`crate::AttachPacket::parse`].
     pub output: OwnedFd,
     /// The container's PTY master, or the pipe to its stdin. Only the shim may read from this descriptor.
     pub input: Option<OwnedFd>,
@@ -51,20 +51,20 @@ impl Container {
     /// Queries the shim for the container's state.
     ///
     /// # Errors
-    /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond ([`RequestError::Talk`]).
-    pub fn status(&self) -> Result<State, RequestError> {
-        self.request(&Request::Status)
+    /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond ([`RequestError::Transport`]).
+    pub fn status(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Status)
     }
 
     /// Opens the container's init process. `None` if it does not exist yet or has exited.
-    pub fn init(&self) -> Result<Option<Process>, RequestError> {
+    pub fn init(&self) -> Result<Option<ProcessHandle>, RequestError> {
         let init = self.status()?.init;
-        init.map_or(Ok(None), Process::open).map_err(|cause| self.talk(cause))
+        init.map_or(Ok(None), ProcessHandle::open).map_err(|cause| self.transport_error(cause))
     }
 
     /// Opens the shim process, for example to wait for it to exit.
-    pub fn shim(&self) -> Result<Option<Process>, RequestError> {
-        Process::open(self.status()?.shim).map_err(|cause| self.talk(cause))
+    pub fn shim(&self) -> Result<Option<ProcessHandle>, RequestError> {
+        ProcessHandle::open(self.status()?.shim).map_err(|cause| self.transport_error(cause))
     }
 
     /// Starts the container's command and returns once `execve` has succeeded.
@@ -72,28 +72,28 @@ impl Container {
     /// # Errors
     /// [`Refusal::Program`] means that the command could not be executed, and the container has exited with
     /// the code in that error.
-    pub fn start(&self) -> Result<State, RequestError> {
-        self.request(&Request::Start)
+    pub fn start(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Start)
     }
 
     /// Sends a signal to the container's init.
     ///
     /// # Errors
     /// The shim rejects the request if the container has no process.
-    pub fn signal(&self, signal: i32) -> Result<State, RequestError> {
-        self.request(&Request::Signal { signal })
+    pub fn signal(&self, signal: i32) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Signal { signal })
     }
 
     /// Kills all processes in the container. Watch [`Container::events`] for the exit.
-    pub fn kill_all(&self) -> Result<State, RequestError> {
-        self.request(&Request::KillAll)
+    pub fn kill_all(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::KillAll)
     }
 
     /// Hands control of the freezer to the caller until [`Container::resume`], which a restarted agent may
     /// also call. Meanwhile the shim still freezes the container on lease expiry, but does not thaw it on
     /// renewal. Call this before a dump.
-    pub fn hold(&self) -> Result<State, RequestError> {
-        self.request(&Request::Hold)
+    pub fn hold(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Hold)
     }
 
     /// Freezes the container until [`Container::resume`], regardless of lease renewals or agent restarts.
@@ -101,14 +101,14 @@ impl Container {
     ///
     /// # Errors
     /// The shim rejects the request if the container does not freeze within 5 s.
-    pub fn pause(&self) -> Result<State, RequestError> {
-        self.request(&Request::Pause)
+    pub fn pause(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Pause)
     }
 
     /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease has
     /// expired.
-    pub fn resume(&self) -> Result<State, RequestError> {
-        self.request(&Request::Resume)
+    pub fn resume(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Resume)
     }
 
     /// Flushes all pending output of a frozen container to its `logs` directory, so the directory can be
@@ -117,33 +117,33 @@ impl Container {
     ///
     /// # Errors
     /// The shim rejects the request if the log cannot be written, or [`Container::hold`] was not called.
-    pub fn put_output_aside(&self) -> Result<State, RequestError> {
-        self.request(&Request::PutAside)
+    pub fn flush_output(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::FlushOutput)
     }
 
     /// Sets the container's lease to expire at `until_ms` on the [`crate::boot_ms`] clock. The shim freezes
     /// the container at that time unless the lease is renewed. `None` means no expiry.
     ///
     /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot extend it.
-    pub fn lease(&self, until_ms: Option<u64>) -> Result<State, RequestError> {
-        self.request(&Request::Lease { until_ms })
+    pub fn lease(&self, until_ms: Option<u64>) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Lease { until_ms })
     }
 
     /// Starts a restore and returns immediately. [`Container::events`] reports its hooks and its result.
     ///
     /// # Errors
     /// The shim rejects the request unless the container was created by [`super::Runtime::prepare_restore`].
-    pub fn restore(&self) -> Result<State, RequestError> {
-        self.request(&Request::Restore)
+    pub fn restore(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Restore)
     }
 
     /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images. The
-    /// container may run before all pages are loaded. [`State::filling`] is set until
-    /// [`crate::Event::Filled`] reports completion.
-    pub fn restore_with(&self, memory: SealedStore) -> Result<State, RequestError> {
+    /// container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
+    /// [`crate::ShimEvent::Filled`] reports completion.
+    pub fn restore_with(&self, memory: SealedStore) -> Result<ShimState, RequestError> {
         let fds = memory.into_fds();
         let fds: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
-        self.request_with(&Request::Restore, &fds)
+        self.request_with(&ShimRequest::Restore, &fds)
     }
 
     /// Opens a connection on which the container's pager requests pages missing from the store passed to
@@ -151,9 +151,9 @@ impl Container {
     ///
     /// # Errors
     /// The shim rejects the request if the container has no missing pages.
-    pub fn supply(&self) -> Result<Line, RequestError> {
-        let (channel, ..) = self.exchange(&Request::Supply, &[])?;
-        Ok(Line::new(channel.into_fd()))
+    pub fn supply_pages(&self) -> Result<PagerConnection, RequestError> {
+        let (channel, ..) = self.exchange(&ShimRequest::SupplyPages, &[])?;
+        Ok(PagerConnection::new(channel.into_fd()))
     }
 
     /// Replies to the hook at which CRIU is waiting. If `proceed` is set the restore continues, otherwise it
@@ -161,23 +161,23 @@ impl Container {
     ///
     /// # Errors
     /// The shim rejects the request if CRIU is not waiting at `hook`.
-    pub fn answer(&self, hook: Hook, proceed: bool) -> Result<State, RequestError> {
-        self.request(&Request::Answer { hook, proceed })
+    pub fn reply_to_hook(&self, hook: RestoreHook, proceed: bool) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::HookReply { hook, proceed })
     }
 
     /// Shuts down the shim, keeping the container's persisted state and logs.
     ///
     /// # Errors
     /// The shim rejects the request while the container has a process.
-    pub fn release(&self) -> Result<State, RequestError> {
-        self.request(&Request::Shutdown)
+    pub fn release(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Shutdown)
     }
 
     /// Subscribes to the container's events. The first event is the current state.
-    pub fn events(&self) -> Result<Events, RequestError> {
+    pub fn events(&self) -> Result<ContainerEvents, RequestError> {
         let channel = self.connect()?;
-        channel.send(&Request::Subscribe).map_err(|cause| self.talk(cause))?;
-        Ok(Events::new(channel))
+        channel.send(&ShimRequest::Subscribe).map_err(|cause| self.transport_error(cause))?;
+        Ok(ContainerEvents::new(channel))
     }
 
     /// Attaches to the stdio of the container's init process.
@@ -185,8 +185,8 @@ impl Container {
     /// # Errors
     /// The shim rejects the request unless the container is running.
     pub fn attach(&self) -> Result<Attachment, RequestError> {
-        let (channel, _, mut fds) = self.exchange(&Request::Attach, &[])?;
-        rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.talk(errno.into()))?;
+        let (channel, _, mut fds) = self.exchange(&ShimRequest::Attach, &[])?;
+        rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.transport_error(errno.into()))?;
         Ok(Attachment { output: channel.into_fd(), input: fds.pop() })
     }
 
@@ -196,52 +196,52 @@ impl Container {
     /// Fails if the container is not running or the command cannot be executed.
     pub fn exec(&self, runtime: &super::Runtime, request: &ExecRequest) -> Result<Exec, ExecError> {
         let state = self.status()?;
-        let Some(init) = state.init.filter(|_| state.phase == Phase::Running) else {
+        let Some(init) = state.init.filter(|_| state.phase == ContainerPhase::Running) else {
             let reason = "the container is not running".to_owned();
             return Err(Refusal::Phase { request: "exec".to_owned(), reason }.into());
         };
-        let job = Job { instance_dir: self.dir.clone(), init, request: request.clone() };
-        Exec::start(runtime.program(), job)
+        let job = ExecJob { instance_dir: self.dir.clone(), init, request: request.clone() };
+        Exec::start(runtime.shim_binary(), job)
     }
 
-    pub(super) fn request(&self, request: &Request) -> Result<State, RequestError> {
+    pub(super) fn request(&self, request: &ShimRequest) -> Result<ShimState, RequestError> {
         self.request_with(request, &[])
     }
 
-    fn request_with(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<State, RequestError> {
+    fn request_with(&self, request: &ShimRequest, fds: &[BorrowedFd<'_>]) -> Result<ShimState, RequestError> {
         Ok(self.exchange(request, fds)?.1)
     }
 
     fn exchange(
         &self,
-        request: &Request,
+        request: &ShimRequest,
         fds: &[BorrowedFd<'_>],
-    ) -> Result<(Channel, State, Vec<OwnedFd>), RequestError> {
+    ) -> Result<(Channel, ShimState, Vec<OwnedFd>), RequestError> {
         let channel = self.connect()?;
         let exchange = || {
-            channel.set_timeout(SHIM_ANSWER_TIMEOUT)?;
+            channel.set_timeout(SHIM_REPLY_TIMEOUT)?;
             channel.send_with(request, fds)?;
-            let (reply, fds) = channel.receive_with::<Reply>()?;
+            let (reply, fds) = channel.receive_with::<ShimReply>()?;
             Ok((reply.ok_or(io::ErrorKind::UnexpectedEof)?, fds))
         };
-        match exchange().map_err(|cause| self.talk(cause))? {
-            (Reply::Done { state }, fds) => Ok((channel, *state, fds)),
-            (Reply::Refused { refusal }, _) => Err(refusal.into()),
+        match exchange().map_err(|cause| self.transport_error(cause))? {
+            (ShimReply::Done { state }, fds) => Ok((channel, *state, fds)),
+            (ShimReply::Refused { refusal }, _) => Err(refusal.into()),
         }
     }
 
     /// Connects to the shim. Only a missing socket or a refused connection means that the shim has exited.
     /// Other errors may be caused by a slow shim or by this process, such as running out of descriptors.
     fn connect(&self) -> Result<Channel, RequestError> {
-        Channel::connect(&self.run_dir, SHIM_ANSWER_TIMEOUT).map_err(|cause| match cause.kind() {
+        Channel::connect(&self.run_dir, SHIM_REPLY_TIMEOUT).map_err(|cause| match cause.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
                 RequestError::Connect { instance: self.instance.clone(), cause }
             }
-            _ => self.talk(cause),
+            _ => self.transport_error(cause),
         })
     }
 
-    fn talk(&self, cause: io::Error) -> RequestError {
-        RequestError::Talk { instance: self.instance.clone(), cause }
+    fn transport_error(&self, cause: io::Error) -> RequestError {
+        RequestError::Transport { instance: self.instance.clone(), cause }
     }
 }

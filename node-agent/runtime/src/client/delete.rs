@@ -11,12 +11,12 @@ use super::Runtime;
 use crate::cgroup::CgroupError;
 use crate::client::Container;
 use crate::id::InstanceId;
-use crate::pidfd::Process;
-use crate::protocol::Request;
+use crate::pidfd::ProcessHandle;
+use crate::protocol::ShimRequest;
 use crate::removal::remove_tree;
 
 /// Timeout for an idle shim to exit.
-const SHIM_END_TIMEOUT: Duration = Duration::from_secs(10);
+const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from deleting a container. [`Runtime::delete`] can be retried.
 #[derive(Debug, Error)]
@@ -46,7 +46,7 @@ impl Runtime {
     pub fn delete(&self, instance: &InstanceId) -> Result<(), DeleteError> {
         let (dir, run_dir) = (self.instance_dir(instance), self.instance_run_dir(instance));
         let failed = |cause| DeleteError::Shim { instance: instance.clone(), cause };
-        let shim = self.end_container(instance).map_err(failed)?;
+        let shim = self.stop_shim(instance).map_err(failed)?;
         // Remove the cgroup first: only the spec file records its path.
         if let Some(bundle) = read_bundle(&dir) {
             bundle.cgroup.remove()?;
@@ -58,15 +58,15 @@ impl Runtime {
 
     /// Requests the shim to kill its container and exit. An unresponsive shim is killed, which also kills the
     /// container. Returns the shim process, which is idle but may not have exited yet.
-    fn end_container(&self, instance: &InstanceId) -> io::Result<Option<Process>> {
+    fn stop_shim(&self, instance: &InstanceId) -> io::Result<Option<ProcessHandle>> {
         let container =
             Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance));
-        if let Ok(state) = container.request(&Request::Destroy) {
-            return Process::open(state.shim);
+        if let Ok(state) = container.request(&ShimRequest::Destroy) {
+            return ProcessHandle::open(state.shim);
         }
         // The shim has exited or is unresponsive. If it persisted no state, it has not created anything yet.
         let recorded = self.last_state(instance).ok().flatten().map(|state| state.shim);
-        let shim = recorded.map_or(Ok(None), Process::open)?;
+        let shim = recorded.map_or(Ok(None), ProcessHandle::open)?;
         if let Some(shim) = &shim {
             shim.kill()?;
             reap(shim)?;
@@ -75,8 +75,8 @@ impl Runtime {
     }
 }
 
-fn reap(shim: &Process) -> io::Result<()> {
-    if shim.wait(SHIM_END_TIMEOUT)? { Ok(()) } else { Err(ErrorKind::TimedOut.into()) }
+fn reap(shim: &ProcessHandle) -> io::Result<()> {
+    if shim.wait(SHIM_EXIT_TIMEOUT)? { Ok(()) } else { Err(ErrorKind::TimedOut.into()) }
 }
 
 fn remove_dir(path: &Path) -> Result<(), DeleteError> {

@@ -7,40 +7,40 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::channel::Channel;
-use crate::protocol::Event;
+use crate::protocol::ShimEvent;
 
 /// A stream of container events, starting with the current state. The descriptor is readable when
-/// [`Events::next`] won't block, so async callers can poll it.
+/// [`ContainerEvents::next`] won't block, so async callers can poll it.
 #[derive(Debug)]
-pub struct Events {
+pub struct ContainerEvents {
     channel: Channel,
 }
 
-impl AsFd for Events {
+impl AsFd for ContainerEvents {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
 }
 
-impl AsRawFd for Events {
+impl AsRawFd for ContainerEvents {
     fn as_raw_fd(&self) -> RawFd {
         self.channel.as_fd().as_raw_fd()
     }
 }
 
-impl Events {
+impl ContainerEvents {
     pub(super) fn new(channel: Channel) -> Self {
         Self { channel }
     }
 
     /// Waits for the next event. Returns `None` once the shim has exited.
     #[expect(clippy::should_implement_trait, reason = "unlike Iterator::next, this blocks and can fail")]
-    pub fn next(&mut self) -> io::Result<Option<Event>> {
+    pub fn next(&mut self) -> io::Result<Option<ShimEvent>> {
         self.channel.receive()
     }
 
-    /// Like [`Events::next`], but fails with `TimedOut` after `timeout`.
-    pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
+    /// Like [`ContainerEvents::next`], but fails with `TimedOut` after `timeout`.
+    pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<ShimEvent>> {
         let deadline = Instant::now() + timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());

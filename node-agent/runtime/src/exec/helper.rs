@@ -19,12 +19,12 @@ use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{ExecExit, ExecRequest, Job, Notice, Order};
+use super::{ExecExit, ExecJob, ExecRequest, HelperEvent, HelperRequest};
 use crate::bundle::{Bundle, read_bundle};
-use crate::cgroup::{CgroupError, Entry};
+use crate::cgroup::{CgroupError, CgroupJoiner};
 use crate::channel::Channel;
-use crate::pidfd::Process;
-use crate::process::{Program, ProgramError};
+use crate::pidfd::ProcessHandle;
+use crate::process::{LaunchError, ResolvedCommand};
 use crate::protocol::Refusal;
 use crate::state::exit_of;
 use crate::sys::{
@@ -52,7 +52,7 @@ enum HelperError {
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
-    Program(#[from] ProgramError),
+    Program(#[from] LaunchError),
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
@@ -81,22 +81,22 @@ impl From<HelperError> for Refusal {
 /// Entry point of the exec helper. Its stdin is the control socket to the caller.
 pub(crate) fn run() -> ExitCode {
     let Ok(control) = take_stdin().map(Channel::new) else { return ExitCode::FAILURE };
-    let (job, fds) = match control.receive_with::<Order>() {
-        Ok((Some(Order::Run { job }), fds)) => (job, fds),
-        Ok((Some(Order::Signal { .. }) | None, _)) | Err(_) => return ExitCode::FAILURE,
+    let (job, fds) = match control.receive_with::<HelperRequest>() {
+        Ok((Some(HelperRequest::Run { job }), fds)) => (job, fds),
+        Ok((Some(HelperRequest::Signal { .. }) | None, _)) | Err(_) => return ExitCode::FAILURE,
     };
     let notice = match start(&job, fds, &control) {
-        Ok(command) => attend(&command, &control),
-        Err(error) => Some(Notice::Failed { refusal: error.into() }),
+        Ok(command) => supervise(&command, &control),
+        Err(error) => Some(HelperEvent::Failed { refusal: error.into() }),
     };
     // Ignore send errors: the caller may have disconnected.
-    let _told = notice.map(|notice| control.send(&notice));
+    let _sent = notice.map(|notice| control.send(&notice));
     ExitCode::SUCCESS
 }
 
 /// A message from the forked child to the exec helper.
 #[derive(Debug, Serialize, Deserialize)]
-enum Progress {
+enum ChildMessage {
     /// Carries the PTY master.
     Terminal,
     /// The child failed to execute the command.
@@ -104,21 +104,21 @@ enum Progress {
 }
 
 /// The running command, which is a session leader.
-struct Command {
+struct RunningCommand {
     pid: Pid,
     fd: OwnedFd,
 }
 
 /// Everything needed to fork and execute the command.
-struct Birth<'a> {
+struct Launcher<'a> {
     bundle: Bundle,
-    init: Process,
+    init: ProcessHandle,
     request: &'a ExecRequest,
     /// The command's ends of its stdio pipes. Empty if it uses a terminal.
     pipes: Vec<OwnedFd>,
 }
 
-fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, HelperError> {
+fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, HelperError> {
     // The child inherits this flag. Until it execs, it runs in the container with a copy of the helper's host
     // memory.
     set_dumpable(false).map_err(|errno| step("make the exec helper non-dumpable")(errno.into()))?;
@@ -128,7 +128,7 @@ fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, H
     let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
     let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
     bundle.load_secret_env().map_err(step("read the secret environment variables"))?;
-    let init = Process::open(job.init).map_err(step("open the container's init process"))?;
+    let init = ProcessHandle::open(job.init).map_err(step("open the container's init process"))?;
     let init = init.ok_or(HelperError::NotRunning)?;
     if bundle.cgroup.is_frozen()? {
         // A process cloned into a frozen cgroup would never start.
@@ -136,52 +136,56 @@ fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, H
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _entrance =
-        freezer.as_ref().map(Freezer::open_entrance).transpose().map_err(|_| HelperError::Frozen)?;
-    let entry = bundle.cgroup.open_entry()?;
+        freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| HelperError::Frozen)?;
+    let entry = bundle.cgroup.open_joiner()?;
     // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID)
         .map_err(|errno| step("enter the container's PID namespace")(errno.into()))?;
-    let (command, master) = Birth { bundle, init, request: &job.request, pipes }.give(entry, control)?;
+    let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(entry, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
-    control.send_with(&Notice::Started, &master).map_err(step("notify the caller"))?;
+    control.send_with(&HelperEvent::Started, &master).map_err(step("notify the caller"))?;
     Ok(command)
 }
 
-impl Birth<'_> {
+impl Launcher<'_> {
     /// Forks the child and waits until it has executed the command. Returns the process and its PTY master,
     /// if any.
-    fn give(self, entry: Entry, control: &Channel) -> Result<(Command, Option<OwnedFd>), HelperError> {
+    fn spawn(
+        self,
+        entry: CgroupJoiner,
+        control: &Channel,
+    ) -> Result<(RunningCommand, Option<OwnedFd>), HelperError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
         let (ours, theirs) = pair.map_err(|errno| step("create a socket pair")(errno.into()))?;
-        let options = CloneOptions { namespaces: 0, cgroup: entry.birthplace() };
+        let options = CloneOptions { namespaces: 0, cgroup: entry.v2_dir() };
         match clone3(&options).map_err(step("fork"))? {
             Forked::Child => {
                 drop(ours);
                 let channel = Channel::new(theirs);
-                let refusal = Refusal::from(self.become_command(entry, &channel));
-                let _told = channel.send(&Progress::Failed { refusal });
+                let refusal = Refusal::from(self.exec_command(entry, &channel));
+                let _sent = channel.send(&ChildMessage::Failed { refusal });
                 exit_now(125)
             }
             Forked::Parent(pid, fd) => {
                 drop(theirs);
-                let command = Command { pid: Pid::from_raw(pid), fd };
-                let master = hear(&Channel::new(ours), control).inspect_err(|_| kill(&command))?;
+                let command = RunningCommand { pid: Pid::from_raw(pid), fd };
+                let master = wait_for_exec(&Channel::new(ours), control).inspect_err(|_| kill(&command))?;
                 Ok((command, master))
             }
         }
     }
 
     /// Executes the command in the current process. Returns only on failure.
-    fn become_command(&self, entry: Entry, channel: &Channel) -> HelperError {
+    fn exec_command(&self, entry: CgroupJoiner, channel: &Channel) -> HelperError {
         match self.prepare(entry, channel) {
             Ok(program) => program.execute().into(),
             Err(error) => error,
         }
     }
 
-    fn prepare(&self, entry: Entry, channel: &Channel) -> Result<Program, HelperError> {
+    fn prepare(&self, entry: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, HelperError> {
         // Join the cgroup first, so that all work the container can influence counts against its limits.
-        entry.pass()?;
+        entry.join()?;
         self.enter().map_err(step("enter the container's namespaces"))?;
         let needed: Vec<BorrowedFd<'_>> =
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();
@@ -190,7 +194,7 @@ impl Birth<'_> {
         let process = process_of(&self.bundle, self.request).ok_or(HelperError::NotRunning)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        Ok(Program::look_up(&process, user, seccomp)?)
+        Ok(ResolvedCommand::resolve(&process, user, seccomp)?)
     }
 
     fn enter(&self) -> io::Result<()> {
@@ -218,7 +222,7 @@ impl Birth<'_> {
         match (self.request.terminal, self.pipes.as_slice()) {
             (Some(size), _) => {
                 let (master, slave) = open_terminal(size)?;
-                channel.send_with(&Progress::Terminal, &[master.as_fd()])?;
+                channel.send_with(&ChildMessage::Terminal, &[master.as_fd()])?;
                 rustix::process::ioctl_tiocsctty(&slave)?;
                 connect(&slave, &slave, &slave)
             }
@@ -236,7 +240,7 @@ fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()
 
 /// Reads the child's messages until it execs, which closes the channel. Also returns if the caller
 /// disconnects, because the container can SIGSTOP the child before the exec.
-fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
+fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
     let mut master = None;
     loop {
         let mut fds = [PollFd::new(channel, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
@@ -247,9 +251,9 @@ fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperE
         if !fds[1].revents().is_empty() {
             return Err(step("start the command")(io::ErrorKind::ConnectionAborted.into()));
         }
-        match channel.receive_with::<Progress>().map_err(step("read the command's startup status"))? {
-            (Some(Progress::Terminal), fds) => master = fds.into_iter().next(),
-            (Some(Progress::Failed { refusal }), _) => return Err(refusal.into()),
+        match channel.receive_with::<ChildMessage>().map_err(step("read the command's startup status"))? {
+            (Some(ChildMessage::Terminal), fds) => master = fds.into_iter().next(),
+            (Some(ChildMessage::Failed { refusal }), _) => return Err(refusal.into()),
             (None, _) => return Ok(master),
         }
     }
@@ -268,7 +272,7 @@ fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtim
 }
 
 /// Forwards signals until the command exits. If the caller disconnects, kills the command and returns `None`.
-fn attend(command: &Command, control: &Channel) -> Option<Notice> {
+fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent> {
     loop {
         let mut fds = [PollFd::new(&command.fd, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
         match poll(&mut fds, None) {
@@ -279,14 +283,14 @@ fn attend(command: &Command, control: &Channel) -> Option<Notice> {
         if !fds[0].revents().is_empty() {
             let status = waitid(WaitId::PidFd(command.fd.as_fd()), WaitIdOptions::EXITED).ok().flatten()?;
             let (code, signal) = exit_of(&status);
-            return Some(Notice::Exited { exit: ExecExit { code, signal } });
+            return Some(HelperEvent::Exited { exit: ExecExit { code, signal } });
         }
-        match control.receive::<Order>() {
-            Ok(Some(Order::Signal { signal })) => {
+        match control.receive::<HelperRequest>() {
+            Ok(Some(HelperRequest::Signal { signal })) => {
                 // Ignore errors: the command may have just exited, or the signal number may be invalid.
                 let _gone = send_signal(command.fd.as_fd(), signal);
             }
-            Ok(Some(Order::Run { .. }) | None) | Err(_) => {
+            Ok(Some(HelperRequest::Run { .. }) | None) | Err(_) => {
                 kill(command);
                 return None;
             }
@@ -296,7 +300,7 @@ fn attend(command: &Command, control: &Channel) -> Option<Notice> {
 
 /// Kills the command's process group and waits for the command to exit, because the caller may checkpoint the
 /// container next. In a frozen container the command exits later, and the wait times out.
-fn kill(command: &Command) {
+fn kill(command: &RunningCommand) {
     // `killpg` finds nothing if the command is not a process group leader yet.
     let _gone = killpg(command.pid, Signal::SIGKILL);
     let _gone = send_signal(command.fd.as_fd(), libc::SIGKILL);

@@ -15,12 +15,12 @@ use rustix::mount::{
 };
 use thiserror::Error;
 
-use super::paths::{Kind, Links, open, open_or_make};
+use super::paths::{MountPointKind, SymlinkPolicy, open, open_or_create};
 use crate::bundle::{Bundle, SeedContent, SeedFile};
 use crate::mounts::{KernelFs, is_reserved};
-use crate::rootfs::{Rootfs, Step, What, attribute_flags, set_data, set_read_only};
-use crate::state::{Backing, External};
-use crate::sys::Depth;
+use crate::rootfs::{MountAction, MountStep, Rootfs, attribute_flags, set_data, set_read_only};
+use crate::state::{ExternalMount, MountBacking};
+use crate::sys::MountDepth;
 
 /// An error from assembling the container's root filesystem.
 #[derive(Debug, Error)]
@@ -41,25 +41,25 @@ pub(super) enum AssembleError {
 }
 
 impl AssembleError {
-    pub(super) fn is_images_fault(&self) -> bool {
+    pub(super) fn is_caused_by_image(&self) -> bool {
         matches!(self, Self::Link { .. })
     }
 }
 
 /// Assembles the root filesystem and pivots into it, closing all of `rootfs`. Returns the masked paths, which
 /// a checkpoint needs.
-pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<External>, AssembleError> {
+pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMount>, AssembleError> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .map_err(|errno| AssembleError::Private(errno.into()))?;
     let root = rootfs.root.as_fd();
     // Mount over the current root, because the container's root user may not have access to any other host
     // directory.
     attach(root, "/", CWD).map_err(AssembleError::Root)?;
-    let mut mounts = rootfs.below.mounts.iter();
-    rootfs.below.steps.iter().try_for_each(|step| perform(root, step, &mut mounts))?;
+    let mut mounts = rootfs.submounts.mounts.iter();
+    rootfs.submounts.steps.iter().try_for_each(|step| apply_mount_step(root, step, &mut mounts))?;
     bundle.files.iter().try_for_each(|file| write_seed(root, file))?;
-    make_working_directory(root, bundle);
-    enter(root).map_err(AssembleError::Root)?;
+    ensure_working_directory(root, bundle);
+    pivot_into(root).map_err(AssembleError::Root)?;
     let linux = bundle.spec.linux().as_ref();
     for path in linux.and_then(|linux| linux.readonly_paths().as_deref()).unwrap_or_default() {
         make_read_only(root, Path::new(path))?;
@@ -67,32 +67,34 @@ pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<External>,
     let masked = linux.and_then(|linux| linux.masked_paths().as_deref()).unwrap_or_default();
     let masked = mask_all(root, masked, rootfs.empty.as_fd())?;
     if bundle.spec.root().as_ref().and_then(oci_spec::runtime::Root::readonly) == Some(true) {
-        set_read_only(root, Depth::One).map_err(AssembleError::Root)?;
+        set_read_only(root, MountDepth::One).map_err(AssembleError::Root)?;
     }
     Ok(masked)
 }
 
 /// Performs one mount step under `root`. `mounts` yields the remaining detached mounts.
-fn perform<'a>(
+fn apply_mount_step<'a>(
     root: BorrowedFd<'_>,
-    step: &Step,
+    step: &MountStep,
     mounts: &mut impl Iterator<Item = &'a OwnedFd>,
 ) -> Result<(), AssembleError> {
     let path = step.destination.as_path();
     let missing = || failed("find the mount for", path)(io::ErrorKind::NotFound.into());
     let made;
-    let (mount, links) = match &step.what {
-        What::Attach(Backing::Tmpfs | Backing::Bind) => (mounts.next().ok_or_else(missing)?, Links::Followed),
-        What::Attach(Backing::Devices | Backing::NullFile | Backing::EmptyDir) => {
-            (mounts.next().ok_or_else(missing)?, Links::Refused)
+    let (mount, links) = match &step.action {
+        MountAction::Attach(MountBacking::Tmpfs | MountBacking::Bind) => {
+            (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Followed)
         }
-        What::Make { fs, attributes, data } => {
-            made = make_kernel_fs(*fs, *attributes, data).map_err(failed("mount", path))?;
-            (&made, Links::Refused)
+        MountAction::Attach(MountBacking::Devices | MountBacking::NullFile | MountBacking::EmptyDir) => {
+            (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Refused)
+        }
+        MountAction::Create { fs, attributes, data } => {
+            made = create_kernel_fs(*fs, *attributes, data).map_err(failed("mount", path))?;
+            (&made, SymlinkPolicy::Refused)
         }
     };
-    let place = open_or_make(root, path, links, kind_of(mount).map_err(failed("inspect", path))?);
-    let place = place.map_err(|cause| place_error("create mount point", path, cause))?;
+    let place = open_or_create(root, path, links, kind_of(mount).map_err(failed("inspect", path))?);
+    let place = place.map_err(|cause| mount_point_error("create mount point", path, cause))?;
     // A symlink in a volume has not been validated earlier, so check the resolved path. The host's /proc is
     // still mounted.
     let real = std::fs::read_link(format!("/proc/self/fd/{}", place.as_raw_fd()))
@@ -103,7 +105,7 @@ fn perform<'a>(
     attach(mount.as_fd(), "", place.as_fd()).map_err(failed("mount", path))
 }
 
-fn place_error(what: &'static str, path: &Path, cause: io::Error) -> AssembleError {
+fn mount_point_error(what: &'static str, path: &Path, cause: io::Error) -> AssembleError {
     match cause.raw_os_error() {
         Some(libc::ELOOP) => AssembleError::Link { path: path.to_owned() },
         _other => failed(what, path)(cause),
@@ -114,21 +116,21 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Assemble
     move |cause| AssembleError::Path { what, path: path.to_owned(), cause }
 }
 
-fn kind_of(mount: &OwnedFd) -> io::Result<Kind> {
+fn kind_of(mount: &OwnedFd) -> io::Result<MountPointKind> {
     let stat = rustix::fs::fstat(mount)?;
     let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-    Ok(if is_dir { Kind::Directory } else { Kind::File })
+    Ok(if is_dir { MountPointKind::Directory } else { MountPointKind::File })
 }
 
 /// Attaches a detached mount at `path` relative to `place`, or at `place` itself if `path` is empty.
-fn attach(mount: BorrowedFd<'_>, path: &str, place: BorrowedFd<'_>) -> io::Result<()> {
+fn attach(mount: BorrowedFd<'_>, path: &str, target: BorrowedFd<'_>) -> io::Result<()> {
     let to_place =
         if path.is_empty() { MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH } else { MoveMountFlags::empty() };
-    Ok(move_mount(mount, "", place, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | to_place)?)
+    Ok(move_mount(mount, "", target, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | to_place)?)
 }
 
 /// Creates a detached kernel filesystem, such as procfs, bound to this process's namespaces.
-fn make_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>)]) -> io::Result<OwnedFd> {
+fn create_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>)]) -> io::Result<OwnedFd> {
     let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC)?;
     set_data(&context, data, 0)?;
     fsconfig_create(&context)?;
@@ -137,7 +139,7 @@ fn make_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>
 
 fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError> {
     let write = || {
-        let place = open_or_make(root, &file.path, Links::Followed, Kind::File)?;
+        let place = open_or_create(root, &file.path, SymlinkPolicy::Followed, MountPointKind::File)?;
         // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
         let is_own =
             [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&place)?.f_type);
@@ -157,15 +159,15 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError
 }
 
 /// Creates the working directory if the image lacks it. It is owned by root, as in Docker.
-fn make_working_directory(root: BorrowedFd<'_>, bundle: &Bundle) {
+fn ensure_working_directory(root: BorrowedFd<'_>, bundle: &Bundle) {
     if let Some(process) = bundle.spec.process() {
         // A failure is reported later, when changing into the directory fails.
-        let _made = open_or_make(root, process.cwd(), Links::Followed, Kind::Directory);
+        let _made = open_or_create(root, process.cwd(), SymlinkPolicy::Followed, MountPointKind::Directory);
     }
 }
 
 /// Pivots into `root` and detaches the old root.
-fn enter(root: BorrowedFd<'_>) -> io::Result<()> {
+fn pivot_into(root: BorrowedFd<'_>) -> io::Result<()> {
     fchdir(root)?;
     // This stacks the old root on top of the new one, from where it can be unmounted (pivot_root(2),
     // "pivot_root(".", ".")").
@@ -176,12 +178,12 @@ fn enter(root: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Bind-mounts `path` read-only over itself. Does nothing if the path does not exist.
 fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), AssembleError> {
-    let Some(place) = existing(root, path)? else { return Ok(()) };
+    let Some(place) = open_existing(root, path)? else { return Ok(()) };
     let cover = || {
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
         let copy = open_tree(&place, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
-        set_read_only(copy.as_fd(), Depth::Tree)?;
+        set_read_only(copy.as_fd(), MountDepth::Tree)?;
         attach(copy.as_fd(), "", place.as_fd())
     };
     cover().map_err(failed("set up read-only path", path))
@@ -192,26 +194,26 @@ fn mask_all(
     root: BorrowedFd<'_>,
     paths: &[String],
     empty: BorrowedFd<'_>,
-) -> Result<Vec<External>, AssembleError> {
+) -> Result<Vec<ExternalMount>, AssembleError> {
     let mut masked = Vec::new();
     // A detached mount cannot be cloned before Linux 6.15, so clone the first attached one.
     let mut first_empty: Option<PathBuf> = None;
     for path in paths.iter().map(Path::new) {
-        let Some(place) = existing(root, path)? else { continue };
+        let Some(place) = open_existing(root, path)? else { continue };
         let backing = match kind_of(&place).map_err(failed("inspect", path))? {
-            Kind::File => Backing::NullFile,
-            Kind::Directory => Backing::EmptyDir,
+            MountPointKind::File => MountBacking::NullFile,
+            MountPointKind::Directory => MountBacking::EmptyDir,
         };
         let cover = match (backing, &first_empty) {
-            (Backing::EmptyDir, None) => attach(empty, "", place.as_fd()),
-            (Backing::EmptyDir, Some(first)) => attach_copy(first, place.as_fd()),
+            (MountBacking::EmptyDir, None) => attach(empty, "", place.as_fd()),
+            (MountBacking::EmptyDir, Some(first)) => attach_copy(first, place.as_fd()),
             _file => attach_copy(Path::new("/dev/null"), place.as_fd()),
         };
         cover.map_err(failed("mask", path))?;
-        if backing == Backing::EmptyDir && first_empty.is_none() {
+        if backing == MountBacking::EmptyDir && first_empty.is_none() {
             first_empty = Some(path.to_owned());
         }
-        masked.push(External { path: path.to_owned(), backing, staged: None });
+        masked.push(ExternalMount { path: path.to_owned(), backing, staged: None });
     }
     Ok(masked)
 }
@@ -222,12 +224,12 @@ fn attach_copy(of: &Path, place: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Opens a path to mount over. Returns `None` if it does not exist.
-fn existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, AssembleError> {
-    match open(root, path, Links::Refused) {
+fn open_existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, AssembleError> {
+    match open(root, path, SymlinkPolicy::Refused) {
         Ok(place) => Ok(Some(place)),
         Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(None)
         }
-        Err(cause) => Err(place_error("inspect", path, cause)),
+        Err(cause) => Err(mount_point_error("inspect", path, cause)),
     }
 }

@@ -10,14 +10,14 @@ use rustix::io::Errno;
 
 /// The type of file to create for a missing mount point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MountPointKind {
     Directory,
     File,
 }
 
 /// How symlinks in the image are handled during path resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Links {
+pub(super) enum SymlinkPolicy {
     /// Symlinks are followed, confined to the root.
     Followed,
     /// Symlinks are rejected. Used for mounts that must be at the exact path, because applications trust
@@ -26,10 +26,10 @@ pub(super) enum Links {
 }
 
 /// Opens `path`, an absolute container path, under `root` with `O_PATH`.
-pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: Links) -> io::Result<OwnedFd> {
+pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: SymlinkPolicy) -> io::Result<OwnedFd> {
     let inside = match links {
-        Links::Followed => ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
-        Links::Refused => ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+        SymlinkPolicy::Followed => ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+        SymlinkPolicy::Refused => ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
     };
     loop {
         match openat2(root, relative(path), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside) {
@@ -41,11 +41,11 @@ pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: Links) -> io::Resul
 }
 
 /// Like [`open`], but creates missing parent directories, and the last component as `kind`.
-pub(super) fn open_or_make(
+pub(super) fn open_or_create(
     root: BorrowedFd<'_>,
     path: &Path,
-    links: Links,
-    kind: Kind,
+    links: SymlinkPolicy,
+    kind: MountPointKind,
 ) -> io::Result<OwnedFd> {
     match open(root, path, links) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
@@ -54,16 +54,16 @@ pub(super) fn open_or_make(
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    let parent = open_or_make(root, parent, links, Kind::Directory)?;
-    make(parent.as_fd(), name, kind)?;
+    let parent = open_or_create(root, parent, links, MountPointKind::Directory)?;
+    create(parent.as_fd(), name, kind)?;
     open(root, path, links)
 }
 
 /// Creates `name` in the already resolved directory `parent`, without following symlinks.
-fn make(parent: BorrowedFd<'_>, name: &OsStr, kind: Kind) -> io::Result<()> {
+fn create(parent: BorrowedFd<'_>, name: &OsStr, kind: MountPointKind) -> io::Result<()> {
     match kind {
-        Kind::Directory => mkdirat(parent, name, Mode::from_raw_mode(0o755))?,
-        Kind::File => {
+        MountPointKind::Directory => mkdirat(parent, name, Mode::from_raw_mode(0o755))?,
+        MountPointKind::File => {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             drop(openat(parent, name, flags, Mode::from_raw_mode(0o644))?);
         }
@@ -91,32 +91,41 @@ mod tests {
     }
 
     #[test]
-    fn missing_directories_and_files_are_made_inside() {
+    fn creates_missing_paths_inside_root() {
         let (dir, fd) = root();
-        open_or_make(fd.as_fd(), Path::new("/a/b/c"), Links::Followed, Kind::Directory).expect("made");
-        open_or_make(fd.as_fd(), Path::new("/a/f"), Links::Refused, Kind::File).expect("made");
+        open_or_create(fd.as_fd(), Path::new("/a/b/c"), SymlinkPolicy::Followed, MountPointKind::Directory)
+            .expect("made");
+        open_or_create(fd.as_fd(), Path::new("/a/f"), SymlinkPolicy::Refused, MountPointKind::File)
+            .expect("made");
         assert!(dir.path().join("a/b/c").is_dir() && dir.path().join("a/f").is_file());
     }
 
     #[test]
-    fn links_stay_inside_or_are_refused() {
+    fn symlinks_are_confined_or_rejected() {
         let (dir, fd) = root();
         fs::create_dir(dir.path().join("etc")).expect("mkdir");
         symlink("/etc", dir.path().join("absolute")).expect("link");
         symlink("../../../../etc", dir.path().join("upwards")).expect("link");
         for path in ["/absolute/made", "/upwards/made-too"] {
-            open_or_make(fd.as_fd(), Path::new(path), Links::Followed, Kind::Directory).expect("inside");
-            let refused = open_or_make(fd.as_fd(), Path::new(path), Links::Refused, Kind::Directory);
+            open_or_create(fd.as_fd(), Path::new(path), SymlinkPolicy::Followed, MountPointKind::Directory)
+                .expect("inside");
+            let refused = open_or_create(
+                fd.as_fd(),
+                Path::new(path),
+                SymlinkPolicy::Refused,
+                MountPointKind::Directory,
+            );
             assert_eq!(refused.expect_err("refused").raw_os_error(), Some(libc::ELOOP));
         }
         assert!(dir.path().join("etc/made").is_dir() && dir.path().join("etc/made-too").is_dir());
     }
 
     #[test]
-    fn a_dangling_link_is_not_written_through() {
+    fn does_not_create_through_dangling_symlink() {
         let (dir, fd) = root();
         symlink("/nowhere", dir.path().join("link")).expect("link");
-        let refused = open_or_make(fd.as_fd(), Path::new("/link"), Links::Followed, Kind::File);
+        let refused =
+            open_or_create(fd.as_fd(), Path::new("/link"), SymlinkPolicy::Followed, MountPointKind::File);
         assert_eq!(refused.expect_err("refused").kind(), io::ErrorKind::AlreadyExists);
     }
 }

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_found_as_a_shell_would() {
+    fn resolves_commands_like_a_shell() {
         check(&["sh"], &["PATH=/nowhere:/bin"], "/", Ok("/bin/sh"));
         check(&["sh"], &["PATH=bin"], "/", Ok("/bin/sh"));
         assert!(find(&["sh".to_owned()], &[], "/").is_ok(), "the default path");
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nul_bytes_are_refused_by_position() {
+    fn nul_byte_error_names_position() {
         let args = ["sh".to_owned(), "a\0b".to_owned()];
         assert_eq!(c_strings("argument", &args), Err(CommandError::Nul { what: "argument", index: 1 }));
     }

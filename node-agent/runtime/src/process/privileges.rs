@@ -7,7 +7,7 @@ use caps::{CapSet, CapsHashSet};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use oci_spec::runtime::{LinuxCapabilities, PosixRlimit, PosixRlimitType, Process};
 
-use super::{ProgramError, capability_set};
+use super::{LaunchError, capability_set};
 
 /// Lists the file capabilities of `program` that are outside the bounding set of `process`. The kernel
 /// refuses to execute the binary if there are any (capabilities(7), "Safety checking for capability-dumb
@@ -20,7 +20,7 @@ pub fn missing_file_capabilities(program: &File, process: &Process) -> Vec<Strin
     let is_read = rustix::fs::fgetxattr(program, "security.capability", words.as_flattened_mut()).is_ok();
     let [flags, low, _, high, _, root] = words.map(u32::from_le_bytes).map(u64::from);
     let needed = if is_read && flags & 1 == 1 && root == 0 { high << 32 | low } else { 0 };
-    let lacking = &caps::all() - &CapabilitySets::of_spec(process.capabilities().as_ref()).bounding;
+    let lacking = &caps::all() - &CapabilitySets::from_spec(process.capabilities().as_ref()).bounding;
     let missing = lacking.into_iter().filter(|capability| needed & capability.bitmask() != 0);
     let mut names: Vec<_> = missing.map(|capability| capability.to_string().replace("CAP_", "")).collect();
     names.sort();
@@ -39,7 +39,7 @@ pub(super) struct CapabilitySets {
 
 impl CapabilitySets {
     /// Reads the capability sets from the OCI spec. All sets are empty if the spec has none.
-    pub(super) fn of_spec(spec: Option<&LinuxCapabilities>) -> Self {
+    pub(super) fn from_spec(spec: Option<&LinuxCapabilities>) -> Self {
         let Some(spec) = spec else { return Self::default() };
         Self {
             bounding: capability_set(spec.bounding().as_ref()),
@@ -63,7 +63,7 @@ impl CapabilitySets {
 
     /// Applies the effective, permitted, inheritable and ambient sets. Effective goes first, because it must
     /// stay a subset of permitted.
-    pub(super) fn set_others(&self) -> io::Result<()> {
+    pub(super) fn apply_non_bounding(&self) -> io::Result<()> {
         let effective: CapsHashSet = self.effective.intersection(&self.permitted).copied().collect();
         caps::set(None, CapSet::Effective, &effective).map_err(other)?;
         caps::set(None, CapSet::Permitted, &self.permitted).map_err(other)?;
@@ -85,9 +85,9 @@ pub(super) struct Rlimit {
 }
 
 /// Converts the rlimits of the OCI spec.
-pub(super) fn rlimits(spec: &[PosixRlimit]) -> Result<Vec<Rlimit>, ProgramError> {
+pub(super) fn rlimits(spec: &[PosixRlimit]) -> Result<Vec<Rlimit>, LaunchError> {
     let read = |limit: &PosixRlimit| {
-        let resource = resource(limit.typ()).ok_or_else(|| ProgramError::Limit {
+        let resource = resource(limit.typ()).ok_or_else(|| LaunchError::Limit {
             limit: limit.typ().to_string(),
             cause: io::ErrorKind::Unsupported.into(),
         })?;
@@ -98,7 +98,7 @@ pub(super) fn rlimits(spec: &[PosixRlimit]) -> Result<Vec<Rlimit>, ProgramError>
 
 /// Applies the rlimits, capped at the current hard limits. Raising a hard limit requires `CAP_SYS_RESOURCE`
 /// on the host, which host root may lack and a user namespace never has.
-pub(super) fn apply_rlimits(limits: &[Rlimit]) -> Result<(), ProgramError> {
+pub(super) fn apply_rlimits(limits: &[Rlimit]) -> Result<(), LaunchError> {
     limits.iter().try_for_each(|limit| {
         let (_, ceiling) = getrlimit(limit.resource).map_err(|errno| failed(limit, errno))?;
         let hard = limit.hard.min(ceiling);
@@ -106,8 +106,8 @@ pub(super) fn apply_rlimits(limits: &[Rlimit]) -> Result<(), ProgramError> {
     })
 }
 
-fn failed(limit: &Rlimit, errno: nix::Error) -> ProgramError {
-    ProgramError::Limit { limit: format!("{:?}", limit.resource), cause: errno.into() }
+fn failed(limit: &Rlimit, errno: nix::Error) -> LaunchError {
+    LaunchError::Limit { limit: format!("{:?}", limit.resource), cause: errno.into() }
 }
 
 fn resource(name: PosixRlimitType) -> Option<Resource> {

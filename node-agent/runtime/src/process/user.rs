@@ -37,7 +37,7 @@ pub fn user_ids(user: &str, passwd: &str, group: &str) -> Result<Vec<u32>, UserE
 
 impl Identity {
     /// Uses the numeric IDs from the OCI spec.
-    pub(crate) fn of_spec(user: &oci_spec::runtime::User) -> Self {
+    pub(crate) fn from_spec(user: &oci_spec::runtime::User) -> Self {
         let groups = with_primary(user.gid(), user.additional_gids().clone().unwrap_or_default());
         let home = Passwd::find_uid(&read("/etc/passwd"), user.uid()).map(|entry| entry.home);
         Self { uid: user.uid(), gid: user.gid(), groups, home: home.or_else(|| Some("/".to_owned())) }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn users_are_names_or_numbers_with_or_without_a_group() {
+    fn resolves_user_and_group_forms() {
         check("", Ok((0, 0, &[0, 201], "/root")));
         check("web", Ok((101, 102, &[102, 200, 201], "/srv/web")));
         check("101", Ok((101, 102, &[102, 200, 201], "/srv/web")));

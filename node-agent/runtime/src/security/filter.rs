@@ -83,21 +83,21 @@ fn filters(spec: &LinuxSeccomp) -> Result<Value, SeccompError> {
     // action's filter.
     let mut passed = Vec::new();
     for syscall in syscalls {
-        let answer = action(syscall.action(), syscall.errno_ret())?;
-        if answer == default {
+        let verdict = action(syscall.action(), syscall.errno_ret())?;
+        if verdict == default {
             continue;
         }
         passed.extend(rules(syscall));
         if syscall.action() != LinuxSeccompAction::ScmpActAllow {
-            others.entry(answer.to_string()).or_insert((answer, Vec::new())).1.extend(rules(syscall));
+            others.entry(verdict.to_string()).or_insert((verdict, Vec::new())).1.extend(rules(syscall));
         }
     }
     let mut filters = serde_json::Map::new();
     if spec.default_action() != LinuxSeccompAction::ScmpActAllow {
         filters.insert("default".into(), filter(&default, &json!("allow"), &passed));
     }
-    for (name, (answer, rules)) in others {
-        filters.insert(name, filter(&json!("allow"), &answer, &rules));
+    for (name, (verdict, rules)) in others {
+        filters.insert(name, filter(&json!("allow"), &verdict, &rules));
     }
     Ok(filters.into())
 }
@@ -152,13 +152,13 @@ mod tests {
     use crate::sys::try_call;
 
     #[test]
-    fn the_default_profile_compiles_into_two_filters() {
+    fn default_profile_compiles_to_two_filters() {
         let filters = SeccompFilters::compile(&default_seccomp()).expect("compile");
         assert_eq!(filters.programs.len(), 2);
     }
 
     #[test]
-    fn the_default_profile_answers_as_it_says() {
+    fn default_profile_returns_expected_errnos() {
         const NO_SUCH_CALL: i64 = 4000;
         const UPPER_HALF: u64 = 1 << 32;
         let (unix, alg, vsock) = (1, 38, 40);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn every_action_other_than_the_default_gets_its_own_filter() {
+    fn builds_one_filter_per_non_default_action() {
         let spec: LinuxSeccomp = serde_json::from_value(json!({
             "defaultAction": "SCMP_ACT_ALLOW",
             "syscalls": [
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_call_is_an_error() {
+    fn rejects_unknown_syscall() {
         let spec: LinuxSeccomp = serde_json::from_value(json!({
             "defaultAction": "SCMP_ACT_ERRNO",
             "syscalls": [{ "names": ["no_such_call"], "action": "SCMP_ACT_ALLOW" }],

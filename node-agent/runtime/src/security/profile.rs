@@ -8,14 +8,14 @@
 //! - interfaces with a large attack surface and a history of vulnerabilities (`bpf`, `userfaultfd`,
 //!   `perf_event_open`, `keyctl` and the non-namespaced keyring, `fanotify_init`, `open_by_handle_at`);
 //! - `io_uring`, which bypasses seccomp and cannot be checkpointed;
-//! - sockets of address families not in [`FAMILIES`].
+//! - sockets of address families not in [`ALLOWED_SOCKET_FAMILIES`].
 //!
 //! All other syscalls fail with `ENOSYS`, as on an older kernel, so C libraries fall back to older ones. This
 //! deliberately includes `clone3`, whose flags are behind a pointer that a filter cannot follow. The flags of
 //! its fallback, `clone`, are checked.
 //!
 //! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
-//! protection keys, dnotify, and [`UNREADABLE_SETTINGS`]. An application that requests such a sandbox must
+//! protection keys, dnotify, and [`BLOCKED_PRCTL_OPTIONS`]. An application that requests such a sandbox must
 //! learn that it has none. [`super::filter`] adds `rseq`.
 //!
 //! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the container's
@@ -95,11 +95,11 @@ const NAMESPACE_FLAGS: [u32; 7] =
 /// Allowed socket address families: `AF_UNIX`, `AF_INET`, `AF_INET6`, `AF_NETLINK` and `AF_PACKET`. CRIU
 /// cannot migrate any others. Excluded are, among others, `AF_VSOCK`, which is not namespaced and reaches the
 /// hypervisor, and `AF_ALG`, which let any user write to the page cache (CVE-2026-31431).
-const FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
+const ALLOWED_SOCKET_FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 
 /// Blocked `prctl` options, whose state a migration would lose: `PR_SET_TSC`, `PR_SET_SYSCALL_USER_DISPATCH`
 /// and `PR_SET_MDWE`.
-const UNREADABLE_SETTINGS: [u32; 3] = [26, 59, 65];
+const BLOCKED_PRCTL_OPTIONS: [u32; 3] = [26, 59, 65];
 
 /// Builds the default seccomp profile.
 #[must_use]
@@ -110,11 +110,11 @@ pub fn default_seccomp() -> LinuxSeccomp {
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
-        allow(vec!["prctl".into()], none_of(&UNREADABLE_SETTINGS)),
+        allow(vec!["prctl".into()], none_of(&BLOCKED_PRCTL_OPTIONS)),
         allow(vec!["fcntl".into()], vec![no_dnotify]),
     ];
-    syscalls.extend(only_values("socket", &FAMILIES));
-    syscalls.extend(only_values("socketpair", &FAMILIES));
+    syscalls.extend(only_values("socket", &ALLOWED_SOCKET_FAMILIES));
+    syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("personality", &PERSONALITIES));
     syscalls.extend(without_flags("clone", &NAMESPACE_FLAGS));
     let mut profile = LinuxSeccomp::default();

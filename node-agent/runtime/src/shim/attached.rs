@@ -1,6 +1,6 @@
 //! Forwards a container's output to attached clients.
 //!
-//! After [`super::protocol::Request::Attach`], the connection carries packets whose first byte is a type tag.
+//! After [`super::protocol::ShimRequest::Attach`], the connection carries packets whose first byte is a type tag.
 //! The container never blocks on a client. A slow client loses output and receives a gap marker instead.
 
 use std::io;
@@ -15,7 +15,7 @@ const BACKLOG_BYTES: usize = 4 << 20;
 
 /// A packet that the shim sends to an attached client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard<'a> {
+pub enum AttachPacket<'a> {
     /// A chunk of stdout or terminal output.
     Stdout(&'a [u8]),
     /// A chunk of stderr.
@@ -26,7 +26,7 @@ pub enum Heard<'a> {
     Exited(i32),
 }
 
-impl<'a> Heard<'a> {
+impl<'a> AttachPacket<'a> {
     /// Maximum size of an encoded packet.
     pub const BYTES_MAX: usize = super::output::LINE_BYTES_MAX + 1;
 
@@ -55,37 +55,37 @@ impl<'a> Heard<'a> {
 
 /// The clients attached to a container.
 #[derive(Debug, Default)]
-pub(super) struct Listeners(Vec<Listener>);
+pub(super) struct AttachedClients(Vec<AttachedClient>);
 
 #[derive(Debug)]
-struct Listener {
+struct AttachedClient {
     socket: OwnedFd,
     /// Whether the client has missed output and has not been sent a gap marker yet.
     has_gap: bool,
 }
 
-impl Listeners {
+impl AttachedClients {
     /// Adds a client and drops those that have disconnected.
     pub(super) fn add(&mut self, socket: OwnedFd) {
         self.0.retain(|old| recv(&old.socket, &mut [0], RecvFlags::DONTWAIT) == Err(Errno::AGAIN));
         // Best effort: the kernel's smaller default buffer also works.
         let _ = set_backlog(&socket, BACKLOG_BYTES);
-        self.0.push(Listener { socket, has_gap: false });
+        self.0.push(AttachedClient { socket, has_gap: false });
     }
 
-    pub(super) fn tell(&mut self, heard: Heard<'_>) {
-        self.0.retain_mut(|Listener { socket, has_gap }| {
-            let gap = if *has_gap { Heard::Gap.send(socket) } else { Ok(()) };
-            let sent = gap.and_then(|()| heard.send(socket));
+    pub(super) fn broadcast(&mut self, packet: AttachPacket<'_>) {
+        self.0.retain_mut(|AttachedClient { socket, has_gap }| {
+            let gap = if *has_gap { AttachPacket::Gap.send(socket) } else { Ok(()) };
+            let sent = gap.and_then(|()| packet.send(socket));
             *has_gap = sent.is_err();
             matches!(sent, Ok(()) | Err(Errno::AGAIN))
         });
     }
 
     /// Sends the exit code to all clients, even those whose backlog is full.
-    pub(super) fn tell_exit(&mut self, code: i32) {
+    pub(super) fn broadcast_exit(&mut self, code: i32) {
         self.0.iter().for_each(|listener| drop(set_backlog(&listener.socket, 2 * BACKLOG_BYTES)));
-        self.tell(Heard::Exited(code));
+        self.broadcast(AttachPacket::Exited(code));
     }
 }
 
@@ -99,17 +99,17 @@ mod tests {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
     #[test]
-    fn a_slow_listener_hears_of_the_gap_and_of_the_exit() {
+    fn slow_client_receives_gap_and_exit() {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
-        let mut listeners = Listeners::default();
+        let mut listeners = AttachedClients::default();
         listeners.add(ours);
-        (0..BACKLOG_BYTES / 1024).for_each(|_| listeners.tell(Heard::Stdout(&[0; 4096])));
-        listeners.tell_exit(7);
-        let (mut packet, mut others) = (vec![0; Heard::BYTES_MAX], Vec::new());
+        (0..BACKLOG_BYTES / 1024).for_each(|_| listeners.broadcast(AttachPacket::Stdout(&[0; 4096])));
+        listeners.broadcast_exit(7);
+        let (mut packet, mut others) = (vec![0; AttachPacket::BYTES_MAX], Vec::new());
         while let Ok((length, _)) = recv(&theirs, &mut packet[..], RecvFlags::DONTWAIT) {
-            match Heard::parse(&packet[..length]).unwrap() {
-                Heard::Stdout(_) => {}
+            match AttachPacket::parse(&packet[..length]).unwrap() {
+                AttachPacket::Stdout(_) => {}
                 other => others.push(format!("{other:?}")),
             }
         }

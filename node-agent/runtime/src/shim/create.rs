@@ -10,16 +10,16 @@ use oci_spec::runtime::Process;
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use thiserror::Error;
 
-use super::companion::Main;
 use super::output::ContainerEnds;
+use super::secondary::MainContainer;
 use crate::bundle::Bundle;
-use crate::cgroup::{CgroupError, Limits};
+use crate::cgroup::{CgroupError, CgroupLimits};
 use crate::channel::Channel;
-use crate::init::{Cue, Init, Report};
-use crate::namespaces::{NamespaceError, container_flags, map_ids, users_of};
+use crate::init::{Init, InitCommand, InitReport};
+use crate::namespaces::{NamespaceError, container_flags, map_ids, open_user_namespace};
 use crate::protocol::Refusal;
-use crate::rootfs::{self, RootfsError, Step, What};
-use crate::state::External;
+use crate::rootfs::{self, MountAction, MountStep, RootfsError};
+use crate::state::ExternalMount;
 use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
 
@@ -28,18 +28,18 @@ const INIT_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An init process that is set up and waiting for the start request.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct CreatedInit {
     pub pid: i32,
     pub pidfd: OwnedFd,
-    pub gate: Gate,
-    pub externals: Vec<External>,
+    pub gate: StartGate,
+    pub externals: Vec<ExternalMount>,
     /// The master of init's PTY, if it has one.
     pub terminal: Option<OwnedFd>,
 }
 
 /// Blocks init until opened. Dropping the gate without opening it makes init exit.
 #[derive(Debug)]
-pub(super) struct Gate(Channel);
+pub(super) struct StartGate(Channel);
 
 /// An error from creating a container in the shim.
 #[derive(Debug, Error)]
@@ -75,18 +75,20 @@ impl From<CreateError> for Refusal {
 pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
     bundle.cgroup.ensure()?;
     let resources = bundle.spec.linux().as_ref().and_then(|linux| linux.resources().as_ref());
-    resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&Limits::from(resources)))
+    resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&CgroupLimits::from(resources)))
 }
 
 /// Sets up the container up to, but not including, the exec. On error no container process is left running.
 pub(super) fn create(
     bundle: &Bundle,
-    main: Option<&Main>,
+    main: Option<&MainContainer>,
     ends: ContainerEnds,
-) -> Result<Waiting, CreateError> {
-    let (pid, pidfd, channel) = give_birth(bundle, main, ends)?;
-    match raise(bundle, pid, &channel) {
-        Ok((externals, terminal)) => Ok(Waiting { pid, pidfd, gate: Gate(channel), externals, terminal }),
+) -> Result<CreatedInit, CreateError> {
+    let (pid, pidfd, channel) = fork_init(bundle, main, ends)?;
+    match set_up_init(bundle, pid, &channel) {
+        Ok((externals, terminal)) => {
+            Ok(CreatedInit { pid, pidfd, gate: StartGate(channel), externals, terminal })
+        }
         Err(error) => {
             // Init may have exited already. It must be reaped either way.
             let _gone = pidfd_send_signal(&pidfd, Signal::KILL);
@@ -101,15 +103,15 @@ fn failed(step: &'static str) -> impl FnOnce(io::Error) -> CreateError {
     move |cause| CreateError::Step { step, cause }
 }
 
-fn give_birth(
+fn fork_init(
     bundle: &Bundle,
-    main: Option<&Main>,
+    main: Option<&MainContainer>,
     ends: ContainerEnds,
 ) -> Result<(i32, OwnedFd, Channel), CreateError> {
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
     let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
-    let entry = bundle.cgroup.open_entry()?;
-    let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.birthplace() };
+    let entry = bundle.cgroup.open_joiner()?;
+    let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.v2_dir() };
     let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
     match forked.map_err(failed("create namespaces"))? {
         Forked::Parent(pid, pidfd) => Ok((pid, pidfd, Channel::new(ours))),
@@ -124,29 +126,29 @@ fn give_birth(
 
 /// Drives init through its setup until it waits for the start request. Returns the external mounts and the
 /// PTY master, if any.
-fn raise(
+fn set_up_init(
     bundle: &Bundle,
     pid: i32,
     channel: &Channel,
-) -> Result<(Vec<External>, Option<OwnedFd>), CreateError> {
+) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), CreateError> {
     channel.set_timeout(INIT_STEP_TIMEOUT).map_err(failed("set a timeout"))?;
     set_oom_score(bundle, pid)?;
     let userns = match bundle.role.shares() {
-        Some(_) => Some(users_of(pid)?),
+        Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
     let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd))?;
-    let mut externals = externals(&rootfs.below.steps);
+    let mut externals = externals(&rootfs.submounts.steps);
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
-    fds.extend(rootfs.below.mounts.iter().map(AsFd::as_fd));
-    let told = channel.send_with(&Cue::Assemble { steps: rootfs.below.steps }, &fds);
+    fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
+    let sent = channel.send_with(&InitCommand::Assemble { steps: rootfs.submounts.steps }, &fds);
     // If init has exited, prefer the error that it reported over the broken pipe.
-    match (channel.receive_with::<Report>(), told) {
-        (Ok((Some(Report::Ready { masked }), mut master)), Ok(())) => {
+    match (channel.receive_with::<InitReport>(), sent) {
+        (Ok((Some(InitReport::Ready { masked }), mut master)), Ok(())) => {
             externals.extend(masked);
             Ok((externals, master.pop()))
         }
-        (Ok((Some(Report::Failed { refusal }), _)), _) => Err(refusal.into()),
+        (Ok((Some(InitReport::Failed { refusal }), _)), _) => Err(refusal.into()),
         (_, Err(cause)) => Err(failed("send the mounts to init")(cause)),
         (Ok(_), Ok(())) => Err(CreateError::InitGone),
         (Err(cause), Ok(())) => Err(failed("read init's status")(cause)),
@@ -166,23 +168,25 @@ fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
 }
 
 /// Lists the external mounts among `steps`. Masked paths are added later, after init has inspected `/proc`.
-fn externals(steps: &[Step]) -> Vec<External> {
-    let external = |step: &Step| match step.what {
-        What::Attach(backing) => Some(External { path: step.destination.clone(), backing, staged: None }),
-        What::Make { .. } => None,
+fn externals(steps: &[MountStep]) -> Vec<ExternalMount> {
+    let external = |step: &MountStep| match step.action {
+        MountAction::Attach(backing) => {
+            Some(ExternalMount { path: step.destination.clone(), backing, staged: None })
+        }
+        MountAction::Create { .. } => None,
     };
     steps.iter().filter_map(external).collect()
 }
 
-impl Gate {
+impl StartGate {
     /// Lets init exec the container's command, and waits until it has.
     pub(super) fn open(self) -> Result<(), CreateError> {
-        self.0.send(&Cue::Go).map_err(failed("send the start request to init"))?;
-        match self.0.receive::<Report>().map_err(failed("read init's status"))? {
+        self.0.send(&InitCommand::Go).map_err(failed("send the start request to init"))?;
+        match self.0.receive::<InitReport>().map_err(failed("read init's status"))? {
             // The exec closed the socket.
             None => Ok(()),
-            Some(Report::Failed { refusal }) => Err(refusal.into()),
-            Some(Report::Ready { .. }) => Err(CreateError::InitGone),
+            Some(InitReport::Failed { refusal }) => Err(refusal.into()),
+            Some(InitReport::Ready { .. }) => Err(CreateError::InitGone),
         }
     }
 }

@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
 
-use super::output::hand_over;
+use super::output::set_pipe_owner;
 
 #[derive(Debug)]
-pub(super) struct Input {
+pub(super) struct StdinPipe {
     reader: OwnedFd,
     /// The non-blocking write end.
     writer: File,
@@ -24,12 +24,12 @@ pub(super) struct Input {
     is_source: bool,
 }
 
-impl Input {
+impl StdinPipe {
     /// Creates the pipe. Also returns the container's end, which is owned by `owner`.
     pub(super) fn new(owner: u32, unread: PathBuf) -> io::Result<(Self, OwnedFd)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&writer, true)?;
-        hand_over(&reader, owner)?;
+        set_pipe_owner(&reader, owner)?;
         let theirs = reader.try_clone()?;
         Ok((Self { reader, writer: writer.into(), unread, is_source: false }, theirs))
     }
@@ -39,7 +39,7 @@ impl Input {
     }
 
     /// Copies the pipe's unread contents to the `unread` file without consuming them.
-    pub(super) fn put_aside(&mut self) -> io::Result<()> {
+    pub(super) fn save_unread(&mut self) -> io::Result<()> {
         self.is_source = true;
         let (copy, into_copy) = pipe_with(PipeFlags::CLOEXEC)?;
         let capacity = fcntl_getpipe_size(&self.reader)?;
@@ -52,7 +52,7 @@ impl Input {
     }
 
     /// Refills the pipe with input saved by another shim, and removes the `unread` file.
-    pub(super) fn take_up(&mut self) -> io::Result<()> {
+    pub(super) fn restore_unread(&mut self) -> io::Result<()> {
         let unread = match fs::read(&self.unread) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),
             unread => unread?,

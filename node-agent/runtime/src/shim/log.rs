@@ -39,7 +39,7 @@ pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
 
 /// One JSON line of a container's log.
 #[derive(Debug, Serialize)]
-struct Record<'a> {
+struct LogRecord<'a> {
     t: &'a str,
     s: &'static str,
     m: &'a str,
@@ -51,20 +51,20 @@ struct Record<'a> {
 
 /// Writes and rotates a container's log.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct LogWriter {
     dir: PathBuf,
     limits: LogLimits,
     /// The current log file.
     file: File,
     /// The starting offset of the current file.
-    begins: u64,
+    start_offset: u64,
     written: u64,
     pending: Vec<u8>,
     /// Whether the last record was a partial line.
     within_line: bool,
 }
 
-impl Log {
+impl LogWriter {
     /// Opens the log in `dir` and appends to any existing files, which may come from another node. Only root
     /// can read the log.
     pub(super) fn open(dir: &Path, limits: LogLimits) -> io::Result<Self> {
@@ -72,14 +72,14 @@ impl Log {
         fs::set_permissions(dir, Permissions::from_mode(0o700))?;
         let files = log_files(dir)?;
         files.values().try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o600)))?;
-        let begins = files.into_keys().next_back().unwrap_or(0);
-        let file = open_file(dir, begins)?;
+        let start_offset = files.into_keys().next_back().unwrap_or(0);
+        let file = open_file(dir, start_offset)?;
         let written = file.metadata()?.len();
         Ok(Self {
             dir: dir.to_owned(),
             limits,
             file,
-            begins,
+            start_offset,
             written,
             pending: Vec::new(),
             within_line: false,
@@ -93,22 +93,22 @@ impl Log {
     }
 
     /// Returns the path of a file in the log directory, which migrates together with the log.
-    pub(super) fn beside(&self, name: &str) -> PathBuf {
+    pub(super) fn sibling_path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// Buffers one record until [`Log::flush`].
-    pub(super) fn push(&mut self, stream: &'static str, text: &[u8], goes_on: bool) -> io::Result<()> {
+    /// Buffers one record until [`LogWriter::flush`].
+    pub(super) fn push(&mut self, stream: &'static str, text: &[u8], is_partial: bool) -> io::Result<()> {
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let m = str::from_utf8(text).unwrap_or_default();
         let before = self.pending.len();
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
-        serde_json::to_writer(&mut self.pending, &Record { t: &time, s: stream, m, b, p: goes_on })?;
+        serde_json::to_writer(&mut self.pending, &LogRecord { t: &time, s: stream, m, b, p: is_partial })?;
         self.pending.push(b'\n');
         // A file may grow to twice its limit to complete a line, so that deleting the oldest file does not
         // leave half a line.
         let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
-        self.within_line = goes_on;
+        self.within_line = is_partial;
         if self.written + self.pending.len() as u64 > most && self.written + before as u64 > 0 {
             let line = self.pending.split_off(before);
             self.flush()?;
@@ -132,17 +132,17 @@ impl Log {
 
     /// Starts a new file and deletes the oldest ones if there are too many.
     fn rotate(&mut self) -> io::Result<()> {
-        let begins = self.begins + self.written;
+        let begins = self.start_offset + self.written;
         self.file = open_file(&self.dir, begins)?;
-        (self.begins, self.written) = (begins, 0);
+        (self.start_offset, self.written) = (begins, 0);
         let files = log_files(&self.dir)?;
         let too_many = files.len().saturating_sub(self.limits.files.max(1) as usize);
         files.values().take(too_many).try_for_each(fs::remove_file)
     }
 }
 
-fn open_file(dir: &Path, begins: u64) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join(format!("{begins:020}.log")))
+fn open_file(dir: &Path, start_offset: u64) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join(format!("{start_offset:020}.log")))
 }
 
 #[cfg(test)]
@@ -150,13 +150,13 @@ mod tests {
     use super::*;
 
     /// Opens a log in a temporary directory.
-    fn begin(limits: LogLimits) -> (tempfile::TempDir, Log) {
+    fn open_temp_log(limits: LogLimits) -> (tempfile::TempDir, LogWriter) {
         let dir = tempfile::tempdir().expect("a directory");
-        let log = Log::open(dir.path(), limits).expect("open");
+        let log = LogWriter::open(dir.path(), limits).expect("open");
         (dir, log)
     }
 
-    fn add(log: &mut Log, numbers: std::ops::Range<u32>) {
+    fn add(log: &mut LogWriter, numbers: std::ops::Range<u32>) {
         for number in numbers {
             log.push("stdout", format!("line {number}").as_bytes(), false).expect("push");
         }
@@ -170,17 +170,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_ends_before_it_grows_too_large_and_the_oldest_goes() {
-        let (dir, mut log) = begin(LogLimits { file_bytes: 200, files: 3 });
+    fn rotates_and_deletes_oldest_file() {
+        let (dir, mut log) = open_temp_log(LogLimits { file_bytes: 200, files: 3 });
         add(&mut log, 0..20);
         let files = read(dir.path());
         assert_eq!(files.len(), 3);
         for pair in files.windows(2) {
-            assert_eq!(
-                pair[0].0 + pair[0].1.len() as u64,
-                pair[1].0,
-                "file offsets must be contiguous"
-            );
+            assert_eq!(pair[0].0 + pair[0].1.len() as u64, pair[1].0, "file offsets must be contiguous");
         }
         for (begins, text) in &files {
             assert!(text.len() <= 200, "{begins} is too large");
@@ -190,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn only_root_can_read_it() {
+    fn log_is_readable_only_by_root() {
         let dir = tempfile::tempdir().expect("a directory");
         let logs = dir.path().join("logs");
         fs::create_dir(&logs).expect("a directory");
         fs::write(logs.join(format!("{:020}.log", 0)), "it has come from another node\n").expect("write");
-        let mut log = Log::open(&logs, LogLimits { file_bytes: 10, files: 9 }).expect("open");
+        let mut log = LogWriter::open(&logs, LogLimits { file_bytes: 10, files: 9 }).expect("open");
         add(&mut log, 0..3);
         let mode = |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777;
         assert_eq!(mode(&logs), 0o700);
@@ -204,8 +200,8 @@ mod tests {
     }
 
     #[test]
-    fn one_file_is_enough() {
-        let (dir, mut log) = begin(LogLimits { file_bytes: 100, files: 1 });
+    fn rotates_with_single_file() {
+        let (dir, mut log) = open_temp_log(LogLimits { file_bytes: 100, files: 1 });
         add(&mut log, 0..10);
         let files = read(dir.path());
         assert_eq!(files.len(), 1);
@@ -213,11 +209,11 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_has_come_goes_on() {
+    fn appends_to_migrated_log() {
         let limits = LogLimits { file_bytes: 200, files: 9 };
-        let (there, mut log) = begin(limits);
+        let (there, mut log) = open_temp_log(limits);
         add(&mut log, 0..5);
-        let (here, mut waiting) = begin(limits);
+        let (here, mut waiting) = open_temp_log(limits);
         for path in log_files(there.path()).expect("list").values() {
             fs::copy(path, here.path().join(path.file_name().expect("a name"))).expect("copy");
         }
@@ -231,8 +227,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_ends_with_a_line_unless_the_line_has_no_end() {
-        let (dir, mut log) = begin(LogLimits { file_bytes: 300, files: 3 });
+    fn rotates_at_line_boundaries() {
+        let (dir, mut log) = open_temp_log(LogLimits { file_bytes: 300, files: 3 });
         for piece in 1..=30 {
             log.push("stdout", b"piece", piece % 3 != 0).expect("push");
         }

@@ -15,20 +15,20 @@ use rustix::fs::{Mode, fchmod, fchown};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Gid, Uid};
 
-use super::attached::{Heard, Listeners};
-use super::input::Input;
-use super::log::Log;
+use super::attached::{AttachPacket, AttachedClients};
+use super::input::StdinPipe;
+use super::log::LogWriter;
 
 /// Maximum text length of a log record. Longer lines are split into several records.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum consecutive reads from one stream before switching to the other. Enough to drain a pipe of default
 /// size.
-const READS_IN_A_ROW: usize = 8;
+const CONSECUTIVE_READS_MAX: usize = 8;
 
 /// Epoll flags for the output pipes. Edge-triggered, so that a drained pipe loses its position in the ready
 /// list.
-const WRITTEN: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
+const EPOLL_FLAGS: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
 
 /// The container's ends of its stdio pipes.
 #[derive(Debug)]
@@ -40,16 +40,16 @@ pub(super) struct ContainerEnds {
 
 /// The shim's ends of a container's stdio, and the log that receives the output.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct ContainerIo {
     streams: Vec<Stream>,
     /// An epoll instance that watches the open streams, keyed by index.
-    written: OwnedFd,
-    log: Log,
+    epoll_fd: OwnedFd,
+    log: LogWriter,
     buffer: Vec<u8>,
-    input: Option<Input>,
+    input: Option<StdinPipe>,
     /// The container's PTY master, if it has a terminal.
     pub terminal: Option<OwnedFd>,
-    pub listeners: Listeners,
+    pub listeners: AttachedClients,
 }
 
 #[derive(Debug)]
@@ -61,35 +61,35 @@ struct Stream {
     open: bool,
 }
 
-impl Output {
+impl ContainerIo {
     /// Creates the stdout and stderr pipes. The container's ends are owned by `owner`, and any container user
     /// may reopen them (as `/dev/stdout` does).
-    pub(super) fn new(log: Log, owner: u32) -> io::Result<(Self, ContainerEnds)> {
+    pub(super) fn new(log: LogWriter, owner: u32) -> io::Result<(Self, ContainerEnds)> {
         let (stdout_pipe, stdout) = pipe(owner)?;
         let (stderr_pipe, stderr) = pipe(owner)?;
         let stream =
             |name, pipe: OwnedFd| Stream { name, pipe: pipe.into(), partial: Vec::new(), open: true };
         let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
-        let written = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for (index, stream) in streams.iter().enumerate() {
-            epoll::add(&written, &stream.pipe, key(index), WRITTEN)?;
+            epoll::add(&epoll_fd, &stream.pipe, key(index), EPOLL_FLAGS)?;
         }
         let buffer = vec![0; LINE_BYTES_MAX];
         let output = Self {
             streams,
-            written,
+            epoll_fd,
             log,
             buffer,
             input: None,
             terminal: None,
-            listeners: Listeners::default(),
+            listeners: AttachedClients::default(),
         };
         Ok((output, ContainerEnds { stdin: None, stdout, stderr }))
     }
 
     /// Creates the stdin pipe and returns the container's end.
     pub(super) fn open_input(&mut self, owner: u32) -> io::Result<OwnedFd> {
-        let (input, theirs) = Input::new(owner, self.log.beside("stdin"))?;
+        let (input, theirs) = StdinPipe::new(owner, self.log.sibling_path("stdin"))?;
         self.input = Some(input);
         Ok(theirs)
     }
@@ -100,29 +100,29 @@ impl Output {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
         if self.streams[0].open {
-            epoll::delete(&self.written, &self.streams[0].pipe)?;
+            epoll::delete(&self.epoll_fd, &self.streams[0].pipe)?;
         }
         self.streams[0].pipe = master.try_clone()?.into();
         self.streams[0].open = true;
-        Ok(epoll::add(&self.written, &self.streams[0].pipe, key(0), WRITTEN)?)
+        Ok(epoll::add(&self.epoll_fd, &self.streams[0].pipe, key(0), EPOLL_FLAGS)?)
     }
 
     /// The descriptor for writing to the container's stdin: its PTY master or its pipe.
     pub(super) fn input(&self) -> Option<BorrowedFd<'_>> {
-        self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(Input::writer))
+        self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(StdinPipe::writer))
     }
 
-    /// A descriptor that is readable when [`Output::serve`] has output to process.
-    pub(super) fn written(&self) -> BorrowedFd<'_> {
-        self.written.as_fd()
+    /// A descriptor that is readable when [`ContainerIo::serve`] has output to process.
+    pub(super) fn poll_fd(&self) -> BorrowedFd<'_> {
+        self.epoll_fd.as_fd()
     }
 
     /// Copies the container's available output into the log.
     pub(super) fn serve(&mut self) -> io::Result<()> {
         let mut read = Ok(());
-        for index in self.in_order()? {
+        for index in self.ready_streams()? {
             // Continue after an error, because edge-triggered epoll will not report the stream again.
-            read = read.and(self.read_turn(index));
+            read = read.and(self.read_batch(index));
         }
         read.and(self.log.flush())
     }
@@ -135,12 +135,12 @@ impl Output {
     }
 
     /// Drains the pipes of a frozen container and saves incomplete lines and unread input next to the log.
-    /// Call [`Output::take_up`] before resuming the container, on this node or another.
-    pub(super) fn put_aside(&mut self) -> io::Result<()> {
+    /// Call [`ContainerIo::restore_pending`] before resuming the container, on this node or another.
+    pub(super) fn save_pending(&mut self) -> io::Result<()> {
         self.read_all()?;
         self.log.flush()?;
         for stream in self.streams.iter_mut().filter(|stream| !stream.partial.is_empty()) {
-            let path = self.log.beside(stream.name);
+            let path = self.log.sibling_path(stream.name);
             if let Err(cause) = fs::write(&path, &stream.partial) {
                 // The line stays in memory. Remove the partial file so that it is not logged twice.
                 let _gone_or_never_there = fs::remove_file(&path);
@@ -148,27 +148,27 @@ impl Output {
             }
             stream.partial.clear();
         }
-        self.input.as_mut().map_or(Ok(()), Input::put_aside)
+        self.input.as_mut().map_or(Ok(()), StdinPipe::save_unread)
     }
 
-    /// Reopens the log and reloads the incomplete lines and input saved by [`Output::put_aside`].
-    pub(super) fn take_up(&mut self) -> io::Result<()> {
+    /// Reopens the log and reloads the incomplete lines and input saved by [`ContainerIo::save_pending`].
+    pub(super) fn restore_pending(&mut self) -> io::Result<()> {
         self.log.reopen()?;
         for stream in &mut self.streams {
-            let path = self.log.beside(stream.name);
+            let path = self.log.sibling_path(stream.name);
             match fs::read(&path) {
                 Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
                 begun => drop(stream.partial.splice(0..0, begun?)),
             }
             fs::remove_file(&path)?;
         }
-        self.input.as_mut().map_or(Ok(()), Input::take_up)
+        self.input.as_mut().map_or(Ok(()), StdinPipe::restore_unread)
     }
 
     /// Returns the indices of the readable streams, in the order in which they became readable.
-    fn in_order(&self) -> io::Result<Vec<usize>> {
+    fn ready_streams(&self) -> io::Result<Vec<usize>> {
         let mut events = Vec::with_capacity(self.streams.len());
-        epoll::wait(&self.written, spare_capacity(&mut events), Some(&Timespec::default()))?;
+        epoll::wait(&self.epoll_fd, spare_capacity(&mut events), Some(&Timespec::default()))?;
         Ok(events.into_iter().filter_map(|event| usize::try_from({ event.data }.u64()).ok()).collect())
     }
 
@@ -180,12 +180,12 @@ impl Output {
         Ok(())
     }
 
-    fn read_turn(&mut self, index: usize) -> io::Result<()> {
-        let mut reads = (0..READS_IN_A_ROW).map(|_| self.read_once(index));
+    fn read_batch(&mut self, index: usize) -> io::Result<()> {
+        let mut reads = (0..CONSECUTIVE_READS_MAX).map(|_| self.read_once(index));
         let last = reads.find(|read| !matches!(read, Ok(LINE_BYTES_MAX)));
         if self.streams[index].open {
             // Re-arm, so that epoll reports the pipe again if data remains.
-            epoll::modify(&self.written, &self.streams[index].pipe, key(index), WRITTEN)?;
+            epoll::modify(&self.epoll_fd, &self.streams[index].pipe, key(index), EPOLL_FLAGS)?;
         }
         last.transpose().map(drop)
     }
@@ -199,14 +199,18 @@ impl Output {
         match stream.pipe.read(&mut self.buffer).or_else(ended) {
             Ok(0) => {
                 stream.open = false;
-                epoll::delete(&self.written, &stream.pipe)?;
+                epoll::delete(&self.epoll_fd, &stream.pipe)?;
                 self.end_line(index)?;
                 Ok(0)
             }
             Ok(length) => {
                 let bytes = &self.buffer[..length];
-                self.listeners.tell(if index == 0 { Heard::Stdout(bytes) } else { Heard::Stderr(bytes) });
-                stream.take(bytes, &mut self.log)?;
+                self.listeners.broadcast(if index == 0 {
+                    AttachPacket::Stdout(bytes)
+                } else {
+                    AttachPacket::Stderr(bytes)
+                });
+                stream.append(bytes, &mut self.log)?;
                 Ok(length)
             }
             Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => Ok(0),
@@ -227,7 +231,7 @@ impl Output {
 
 impl Stream {
     /// Splits `bytes` into lines and appends them to the log.
-    fn take(&mut self, bytes: &[u8], log: &mut Log) -> io::Result<()> {
+    fn append(&mut self, bytes: &[u8], log: &mut LogWriter) -> io::Result<()> {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let (text, ends) = match piece.strip_suffix(b"\n") {
                 Some(text) => (text, true),
@@ -235,7 +239,7 @@ impl Stream {
             };
             self.partial.extend_from_slice(text);
             while self.partial.len() > LINE_BYTES_MAX {
-                let rest = self.partial.split_off(cut(&self.partial));
+                let rest = self.partial.split_off(split_point(&self.partial));
                 let full = std::mem::replace(&mut self.partial, rest);
                 log.push(self.name, &full, true)?;
             }
@@ -249,7 +253,7 @@ impl Stream {
 }
 
 /// Returns where to split an overlong line without breaking a UTF-8 character.
-fn cut(line: &[u8]) -> usize {
+fn split_point(line: &[u8]) -> usize {
     (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rfind(|at| line[*at] & 0xc0 != 0x80).unwrap_or(LINE_BYTES_MAX)
 }
 
@@ -261,12 +265,12 @@ fn key(index: usize) -> epoll::EventData {
 fn pipe(owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
     rustix::io::ioctl_fionbio(&ours, true)?;
-    hand_over(&theirs, owner)?;
+    set_pipe_owner(&theirs, owner)?;
     Ok((ours, theirs))
 }
 
 /// Changes a pipe's owner to the container's root and lets all container users open it.
-pub(super) fn hand_over(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
+pub(super) fn set_pipe_owner(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
     fchown(pipe, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
     Ok(fchmod(pipe, Mode::from_raw_mode(0o666))?)
 }
@@ -285,9 +289,9 @@ mod tests {
     use crate::bundle::LogLimits;
     use crate::shim::log::log_files;
 
-    fn begin(dir: &Path) -> (Output, ContainerEnds) {
-        let log = Log::open(dir, LogLimits::default()).expect("log");
-        Output::new(log, 0).expect("pipes")
+    fn open_output(dir: &Path) -> (ContainerIo, ContainerEnds) {
+        let log = LogWriter::open(dir, LogLimits::default()).expect("log");
+        ContainerIo::new(log, 0).expect("pipes")
     }
 
     /// Reads all records of a log.
@@ -302,9 +306,9 @@ mod tests {
     }
 
     #[test]
-    fn output_becomes_lines_whatever_the_pieces() {
+    fn splits_chunked_output_into_lines() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut output, ends) = begin(dir.path());
+        let (mut output, ends) = open_output(dir.path());
         let mut stdout = File::from(ends.stdout);
         for piece in [&b"one\ntw"[..], b"o\n\n\xff", b"end"] {
             stdout.write_all(piece).expect("write");
@@ -322,19 +326,19 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_was_put_aside_is_ended_by_who_takes_it_up() {
+    fn partial_line_survives_migration() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut source, ends) = begin(dir.path());
+        let (mut source, ends) = open_output(dir.path());
         let mut stdout = File::from(ends.stdout);
         // Include half a UTF-8 character, and more data than one read returns.
         let long = "x".repeat(LINE_BYTES_MAX / 2);
         stdout.write_all(format!("{long}\n{long}\n{long}\nbe").as_bytes()).expect("write");
         stdout.write_all(&"ü".as_bytes()[..1]).expect("write");
-        source.put_aside().expect("save pending output");
+        source.save_pending().expect("save pending output");
         assert_eq!(messages(&read(dir.path())), [&long; 3]);
 
-        let (mut target, ends) = begin(dir.path());
-        target.take_up().expect("restore pending output");
+        let (mut target, ends) = open_output(dir.path());
+        target.restore_pending().expect("restore pending output");
         File::from(ends.stdout).write_all(&[&"ü".as_bytes()[1..], b"gun\n"].concat()).expect("write");
         target.drain().expect("drain");
         // The source container is killed once the task runs on the target.
@@ -344,9 +348,9 @@ mod tests {
     }
 
     #[test]
-    fn the_stream_that_was_written_first_comes_first() {
+    fn preserves_order_across_streams() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut output, ends) = begin(dir.path());
+        let (mut output, ends) = open_output(dir.path());
         let mut pipes = [ends.stdout, ends.stderr].map(File::from);
         let long = "x".repeat(LINE_BYTES_MAX);
         for first in [0, 1, 1, 0] {

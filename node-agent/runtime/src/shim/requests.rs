@@ -4,12 +4,12 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use super::create::{CreateError, create, prepare_cgroup};
-use super::log::Log;
-use super::output::{ContainerEnds, Output, pipe_inode};
-use super::{Shim, complain};
+use super::log::LogWriter;
+use super::output::{ContainerEnds, ContainerIo, pipe_inode};
+use super::{Shim, log_error};
 use crate::channel::Channel;
-use crate::protocol::{Event, Refusal, Reply, Request};
-use crate::state::{Phase, ProcessId};
+use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest};
+use crate::state::{ContainerPhase, ProcessId};
 use crate::sys::{send_signal, trim_heap};
 use container_checkpoint::chain;
 use dray_linux::clock::{boot_ms, unix_ms};
@@ -17,77 +17,77 @@ use dray_linux::clock::{boot_ms, unix_ms};
 impl Shim {
     /// Reads one request from `peer` and replies. Streaming requests keep the connection open.
     pub(super) fn on_request(&mut self, peer: Channel) {
-        let (request, fds) = match peer.receive_with::<Request>() {
+        let (request, fds) = match peer.receive_with::<ShimRequest>() {
             Ok((Some(request), fds)) => (request, fds),
             Ok((None, _)) => return,
-            Err(cause) => return complain("failed to read a request", &cause),
+            Err(cause) => return log_error("failed to read a request", &cause),
         };
-        if request == Request::Subscribe {
-            let state = Event::State { state: Box::new(self.state.clone()) };
+        if request == ShimRequest::Subscribe {
+            let state = ShimEvent::State { state: Box::new(self.state.clone()) };
             if peer.send(&state).is_ok() {
                 self.subscribers.push(peer);
             }
             return;
         }
-        if request == Request::Supply && self.filling.takes_supplies() {
-            let agreed = Reply::Done { state: Box::new(self.state.clone()) };
+        if request == ShimRequest::SupplyPages && self.paging.accepts_pages() {
+            let agreed = ShimReply::Done { state: Box::new(self.state.clone()) };
             if peer.send(&agreed).is_ok() {
-                self.filling.supply(peer.into_fd());
+                self.paging.supply(peer.into_fd());
             }
             return;
         }
-        if request == Request::Attach && self.state.phase == Phase::Running {
+        if request == ShimRequest::Attach && self.state.phase == ContainerPhase::Running {
             return self.attach(peer);
         }
-        let destroys = request == Request::Destroy;
+        let destroys = request == ShimRequest::Destroy;
         let reply = match self.perform(request, fds) {
-            Ok(()) if destroys => return self.waiting_for_end.push(peer),
-            Ok(()) => Reply::Done { state: Box::new(self.state.clone()) },
-            Err(refusal) => Reply::Refused { refusal },
+            Ok(()) if destroys => return self.shutdown_waiters.push(peer),
+            Ok(()) => ShimReply::Done { state: Box::new(self.state.clone()) },
+            Err(refusal) => ShimReply::Refused { refusal },
         };
         if let Err(cause) = peer.send(&reply) {
-            complain("failed to reply to a request", &cause);
+            log_error("failed to reply to a request", &cause);
         }
     }
 
     fn attach(&mut self, peer: Channel) {
         let Some(output) = &mut self.output else { return };
-        let agreed = Reply::Done { state: Box::new(self.state.clone()) };
+        let agreed = ShimReply::Done { state: Box::new(self.state.clone()) };
         if peer.send_with(&agreed, output.input().as_slice()).is_ok() {
             output.listeners.add(peer.into_fd());
         }
     }
 
-    fn perform(&mut self, request: Request, fds: Vec<OwnedFd>) -> Result<(), Refusal> {
+    fn perform(&mut self, request: ShimRequest, fds: Vec<OwnedFd>) -> Result<(), Refusal> {
         match request {
-            Request::Status | Request::Subscribe => Ok(()),
-            Request::Create => self.create(),
-            Request::Prepare(order) => self.prepare(&order),
-            Request::Start => self.start(),
-            Request::Signal { signal } => self.signal(signal),
-            Request::KillAll => self.kill_all(),
-            Request::Hold => {
+            ShimRequest::Status | ShimRequest::Subscribe => Ok(()),
+            ShimRequest::Create => self.create(),
+            ShimRequest::Prepare(order) => self.prepare(&order),
+            ShimRequest::Start => self.start(),
+            ShimRequest::Signal { signal } => self.signal(signal),
+            ShimRequest::KillAll => self.kill_all(),
+            ShimRequest::Hold => {
                 self.hold();
                 Ok(())
             }
-            Request::Pause => self.pause().map_err(refused),
-            Request::Resume => self.resume().map_err(refused),
-            Request::PutAside => self.put_aside(),
-            Request::Lease { until_ms } => self.set_lease(until_ms),
-            Request::Restore => self.begin_restore(fds),
-            Request::Attach => Err(gone("attach")),
-            Request::Supply => Err(gone("supply pages")),
-            Request::Answer { hook, proceed } => self.answer(hook, proceed),
-            Request::Shutdown => self.shutdown(),
-            Request::Destroy => {
-                self.ending = true;
+            ShimRequest::Pause => self.pause().map_err(refused),
+            ShimRequest::Resume => self.resume().map_err(refused),
+            ShimRequest::FlushOutput => self.flush_output(),
+            ShimRequest::Lease { until_ms } => self.set_lease(until_ms),
+            ShimRequest::Restore => self.start_restore(fds),
+            ShimRequest::Attach => Err(no_process("attach")),
+            ShimRequest::SupplyPages => Err(no_process("supply pages")),
+            ShimRequest::HookReply { hook, proceed } => self.on_hook_reply(hook, proceed),
+            ShimRequest::Shutdown => self.shutdown(),
+            ShimRequest::Destroy => {
+                self.shutting_down = true;
                 self.kill_all()
             }
         }
     }
 
     /// Rejects `request` unless the container is in the phase `wanted`.
-    pub(super) fn require(&self, request: &str, wanted: Phase) -> Result<(), Refusal> {
+    pub(super) fn require_phase(&self, request: &str, wanted: ContainerPhase) -> Result<(), Refusal> {
         if self.state.phase == wanted {
             return Ok(());
         }
@@ -96,7 +96,7 @@ impl Shim {
     }
 
     fn create(&mut self) -> Result<(), Refusal> {
-        self.require("create", Phase::Empty)?;
+        self.require_phase("create", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
         let made = self.try_create();
         if let Err(refusal) = &made {
@@ -121,7 +121,7 @@ impl Shim {
         }
         self.state.init = ProcessId::of(waiting.pid);
         self.state.externals = waiting.externals;
-        self.state.phase = Phase::Created;
+        self.state.phase = ContainerPhase::Created;
         self.init = Some(waiting.pidfd);
         self.gate = Some(waiting.gate);
         // Return the memory used during setup to the kernel.
@@ -131,8 +131,8 @@ impl Shim {
 
     /// Opens the log, creates the stdio pipes, and returns the container's ends.
     pub(super) fn open_output(&mut self) -> io::Result<ContainerEnds> {
-        let log = Log::open(&self.dir.join("logs"), self.bundle.logs)?;
-        let (mut output, mut ends) = Output::new(log, self.bundle.root_id())?;
+        let log = LogWriter::open(&self.dir.join("logs"), self.bundle.logs)?;
+        let (mut output, mut ends) = ContainerIo::new(log, self.bundle.root_id())?;
         if self.bundle.has_input_pipe() {
             ends.stdin = Some(output.open_input(self.bundle.root_id())?);
         }
@@ -144,31 +144,31 @@ impl Shim {
     }
 
     /// Flushes the container's output to the log directory, so that logging can continue on any node.
-    fn put_aside(&mut self) -> Result<(), Refusal> {
+    fn flush_output(&mut self) -> Result<(), Refusal> {
         if !self.state.paused {
             let reason = "the container may be running".to_owned();
             return Err(Refusal::Phase { request: "flush output".to_owned(), reason });
         }
-        self.output.as_mut().map_or(Ok(()), Output::put_aside).map_err(refused)
+        self.output.as_mut().map_or(Ok(()), ContainerIo::save_pending).map_err(refused)
     }
 
     /// Resumes logging from the current contents of the log directory.
-    pub(super) fn take_up(&mut self) -> io::Result<()> {
-        self.output.as_mut().map_or(Ok(()), Output::take_up)
+    pub(super) fn resume_output(&mut self) -> io::Result<()> {
+        self.output.as_mut().map_or(Ok(()), ContainerIo::restore_pending)
     }
 
     fn start(&mut self) -> Result<(), Refusal> {
-        self.require("start", Phase::Created)?;
+        self.require_phase("start", ContainerPhase::Created)?;
         if self.state.fenced || self.state.paused {
             let reason = "the container is frozen".to_owned();
             return Err(Refusal::Phase { request: "start".to_owned(), reason });
         }
-        let Some(gate) = self.gate.take() else { return Err(gone("start")) };
+        let Some(gate) = self.gate.take() else { return Err(no_process("start")) };
         match gate.open() {
             Ok(()) => {
-                self.state.phase = Phase::Running;
+                self.state.phase = ContainerPhase::Running;
                 self.state.started_at_ms = Some(unix_ms());
-                self.record();
+                self.persist_state();
                 Ok(())
             }
             Err(error) => Err(self.start_failed(error)),
@@ -180,7 +180,7 @@ impl Shim {
         let refusal = Refusal::from(error);
         let code = if let Refusal::Program { code, .. } = &refusal { *code } else { 125 };
         if let Err(error) = self.bundle.cgroup.kill_all() {
-            complain("failed to kill the container after a failed start", &error);
+            log_error("failed to kill the container after a failed start", &error);
         }
         self.reap_init();
         self.finish((code, None), Some(refusal.to_string()));
@@ -188,7 +188,7 @@ impl Shim {
     }
 
     fn signal(&mut self, signal: i32) -> Result<(), Refusal> {
-        let Some(init) = &self.init else { return Err(gone("send a signal")) };
+        let Some(init) = &self.init else { return Err(no_process("send a signal")) };
         send_signal(init.as_fd(), signal).map_err(refused)
     }
 
@@ -196,7 +196,7 @@ impl Shim {
     fn kill_all(&mut self) -> Result<(), Refusal> {
         self.gate = None;
         // Reject the current or next CRIU hook, so that CRIU kills the processes that it has restored.
-        self.restore_verdict = (self.state.phase == Phase::Restoring).then_some(false);
+        self.restore_verdict = (self.state.phase == ContainerPhase::Restoring).then_some(false);
         if let Some(init) = &self.init {
             match send_signal(init.as_fd(), libc::SIGKILL) {
                 Err(cause) if cause.raw_os_error() != Some(libc::ESRCH) => return Err(refused(cause)),
@@ -209,7 +209,7 @@ impl Shim {
     fn set_lease(&mut self, until_ms: Option<u64>) -> Result<(), Refusal> {
         self.lease.set_until(until_ms).map_err(refused)?;
         if until_ms.is_some_and(|until_ms| until_ms <= boot_ms()) {
-            self.on_lease_end();
+            self.on_lease_expired();
             return Ok(());
         }
         self.unfence().map_err(refused)
@@ -217,11 +217,13 @@ impl Shim {
 
     fn shutdown(&mut self) -> Result<(), Refusal> {
         match self.state.phase {
-            Phase::Empty | Phase::Prepared | Phase::Exited => {
-                self.ending = true;
+            ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => {
+                self.shutting_down = true;
                 Ok(())
             }
-            Phase::Created | Phase::Running | Phase::Restoring => self.require("shut down", Phase::Exited),
+            ContainerPhase::Created | ContainerPhase::Running | ContainerPhase::Restoring => {
+                self.require_phase("shut down", ContainerPhase::Exited)
+            }
         }
     }
 }
@@ -232,6 +234,6 @@ pub(super) fn refused(error: impl std::error::Error) -> Refusal {
 }
 
 /// Builds the [`Refusal`] for a request that needs a container process when there is none.
-pub(super) fn gone(request: &str) -> Refusal {
+pub(super) fn no_process(request: &str) -> Refusal {
     Refusal::Phase { request: request.to_owned(), reason: "the container has no process".to_owned() }
 }

@@ -4,7 +4,7 @@
 //! The cgroup, the mounts and a waiting CRIU are prepared in advance to minimize freeze time. The overlay and
 //! volumes are mounted last, because their data is still arriving until then.
 //!
-//! No container code runs until the agent has approved the [`Hook::PostRestore`] hook.
+//! No container code runs until the agent has approved the [`RestoreHook::PostRestore`] hook.
 
 use container_checkpoint::{Criu, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
-use container_checkpoint::criu::{Answer, Event as CriuEvent, Notification, Refused};
-use container_checkpoint::restore::{Prepared, die_with_parent, prepare};
+use container_checkpoint::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
+use container_checkpoint::restore::{PreparedRestore, prepare, set_parent_death_signal};
 use container_checkpoint::verify::has_contents;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::CWD;
@@ -25,21 +25,21 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use thiserror::Error;
 
 use super::create::prepare_cgroup;
-use super::output::{ContainerEnds, Output};
+use super::output::{ContainerEnds, ContainerIo};
 use super::requests::refused;
-use super::{Shim, complain};
-use crate::namespaces::ensure_own_mounts;
-use crate::pidfd::Process;
-use crate::protocol::{Event, Refusal, RestoreOrder};
-use crate::rootfs::{self, Steps, What};
-use crate::state::{Backing, External, Hook, Phase, ProcessId};
+use super::{Shim, log_error};
+use crate::namespaces::ensure_mount_namespace;
+use crate::pidfd::ProcessHandle;
+use crate::protocol::{Refusal, RestoreParams, ShimEvent};
+use crate::rootfs::{self, MountAction, MountSteps};
+use crate::state::{ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook};
 use crate::sys::trim_heap;
 use dray_linux::clock::unix_ms;
 
 /// A prepared restore that is waiting for its checkpoint data.
 #[derive(Debug)]
-pub(super) struct Restore {
-    criu: Prepared,
+pub(super) struct PendingRestore {
+    criu: PreparedRestore,
     root: PathBuf,
     images: PathBuf,
 }
@@ -55,44 +55,44 @@ struct StageError {
 
 impl Shim {
     /// Prepares a restore: creates the cgroup and stdio, stages the mounts, and starts CRIU.
-    pub(super) fn prepare(&mut self, order: &RestoreOrder) -> Result<(), Refusal> {
-        self.require("prepare a restore", Phase::Empty)?;
+    pub(super) fn prepare(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
+        self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
         check_searchable(&self.run_dir).map_err(refused)?;
-        ensure_own_mounts().map_err(refused)?;
+        ensure_mount_namespace().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
         let (steps, empty) = rootfs::prepare_early(&self.bundle).map_err(refused)?;
         let masked = self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
         let mut externals =
             stage(&self.run_dir, steps, empty, &masked.unwrap_or_default()).map_err(refused)?;
         let ends = self.open_output().map_err(refused)?;
-        let root = make_shared_root(&self.run_dir).map_err(refused)?;
+        let root = create_shared_root(&self.run_dir).map_err(refused)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_volumes(&root, volumes).map_err(refused)?);
-        let criu = start_criu(order, &root, &externals, &self.bundle, &ends)?;
-        self.prepared = Some(Restore { criu, root, images: order.images_dir.clone() });
+        let criu = start_criu(params, &root, &externals, &self.bundle, &ends)?;
+        self.prepared = Some(PendingRestore { criu, root, images: params.images_dir.clone() });
         self.state.externals = externals;
-        self.state.phase = Phase::Prepared;
-        self.record();
+        self.state.phase = ContainerPhase::Prepared;
+        self.persist_state();
         Ok(())
     }
 
     /// Enters [`Phase::Restoring`]. The event loop runs the restore after replying to this request.
-    pub(super) fn begin_restore(&mut self, memory: Vec<OwnedFd>) -> Result<(), Refusal> {
-        self.require("restore", Phase::Prepared)?;
-        self.take_up().map_err(refused)?;
+    pub(super) fn start_restore(&mut self, memory: Vec<OwnedFd>) -> Result<(), Refusal> {
+        self.require_phase("restore", ContainerPhase::Prepared)?;
+        self.resume_output().map_err(refused)?;
         if let Some((main, restore)) = self.find_main().map_err(refused)?.zip(self.prepared.as_mut()) {
-            restore.criu.beside(main.init.pid());
+            restore.criu.set_main_init(main.init.pid());
         }
-        self.filling.take(memory).map_err(refused)?;
+        self.paging.set_store(memory).map_err(refused)?;
         self.restore_verdict = None;
-        self.state.phase = Phase::Restoring;
-        self.record();
+        self.state.phase = ContainerPhase::Restoring;
+        self.persist_state();
         Ok(())
     }
 
     /// Handles the agent's reply to the hook at which CRIU is waiting.
-    pub(super) fn answer(&mut self, hook: Hook, proceed: bool) -> Result<(), Refusal> {
+    pub(super) fn on_hook_reply(&mut self, hook: RestoreHook, proceed: bool) -> Result<(), Refusal> {
         if self.state.held != Some(hook) {
             let reason = format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
             return Err(Refusal::Phase { request: "reply to the restore hook".to_owned(), reason });
@@ -102,13 +102,13 @@ impl Shim {
             return Err(Refusal::Phase { request: "continue the restore".to_owned(), reason });
         }
         // A pager failure overrides the agent's approval.
-        self.restore_verdict = Some(proceed && !self.filling.has_failed());
+        self.restore_verdict = Some(proceed && !self.paging.has_failed());
         Ok(())
     }
 
     /// Runs the restore to completion. Afterwards the container is either running or has no processes.
-    pub(super) fn run_restore(&mut self, restore: Restore) {
-        let Restore { criu, root, images } = restore;
+    pub(super) fn run_restore(&mut self, restore: PendingRestore) {
+        let PendingRestore { criu, root, images } = restore;
         self.restoring =
             Pid::from_raw(criu.pid().cast_signed()).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let mounted = rootfs::prepare_late(&self.bundle)
@@ -122,33 +122,38 @@ impl Shim {
         self.restoring = None;
         match restored {
             Ok(restored) => {
-                self.restored(restored.init);
+                self.on_restored(restored.init);
                 restored
-                    .tightened
+                    .added_restrictions
                     .iter()
-                    .for_each(|change| complain("added a restriction to the restored container", change));
+                    .for_each(|change| log_error("added a restriction to the restored container", change));
             }
             Err(message) => self.restore_failed(message),
         }
     }
 
     /// Handles a CRIU notification. Most need no action.
-    fn on_hook(&mut self, notification: Notification, images: &Path, complete_at: &mut Instant) -> Answer {
+    fn on_hook(
+        &mut self,
+        notification: CriuNotification,
+        images: &Path,
+        complete_at: &mut Instant,
+    ) -> HookResult {
         let hook = match &notification.event {
             // The agent sets up networking only for the main container.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
                 self.state.init = notification.pid.and_then(ProcessId::of);
                 return Ok(());
             }
-            CriuEvent::SetupNamespaces => Hook::SetupNamespaces,
-            CriuEvent::PostRestore => return self.begin_filling(has_contents(images)),
+            CriuEvent::SetupNamespaces => RestoreHook::SetupNamespaces,
+            CriuEvent::PostRestore => return self.start_pager(has_contents(images)),
             CriuEvent::PreResume => {
                 *complete_at = Instant::now();
                 return Ok(());
             }
             CriuEvent::PostResume => {
                 self.state.verified_us = u64::try_from(complete_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-                Hook::PostRestore
+                RestoreHook::PostRestore
             }
             CriuEvent::OrphanPtsMaster => {
                 if let Some(output) = self.output.as_mut().filter(|_| self.bundle.has_terminal()) {
@@ -166,110 +171,113 @@ impl Shim {
         if let Some(init) = notification.pid.and_then(ProcessId::of) {
             self.state.init = Some(init);
         }
-        self.hold_hook(hook)
+        self.await_hook_reply(hook)
     }
 
     /// Waits for the agent's reply to `hook`, while continuing to serve requests.
-    fn hold_hook(&mut self, hook: Hook) -> Answer {
+    fn await_hook_reply(&mut self, hook: RestoreHook) -> HookResult {
         let pid = self.state.init.map(|init| init.pid);
-        let pid = pid.ok_or_else(|| Refused::because("CRIU did not report the PID of the restored init"))?;
+        let pid =
+            pid.ok_or_else(|| HookRefusal::because("CRIU did not report the PID of the restored init"))?;
         self.state.held = Some(hook);
-        self.record();
-        self.tell(&Event::Held { hook, pid });
+        self.persist_state();
+        self.broadcast(&ShimEvent::Held { hook, pid });
         while self.restore_verdict.is_none() {
-            if self.restoring.as_ref().is_some_and(has_ended) {
-                return Err(Refused::because("CRIU exited while waiting for the agent's reply"));
+            if self.restoring.as_ref().is_some_and(has_exited) {
+                return Err(HookRefusal::because("CRIU exited while waiting for the agent's reply"));
             }
-            self.turn().map_err(|error| Refused::because(chain(&error)))?;
+            self.poll_once().map_err(|error| HookRefusal::because(chain(&error)))?;
         }
         self.state.held = None;
-        self.record();
+        self.persist_state();
         match self.restore_verdict {
             Some(true) => {
                 self.restore_verdict = None;
                 Ok(())
             }
             // Keep the rejection, so that no later hook can override it.
-            Some(false) | None => Err(self.filling.refusal().unwrap_or_else(said_no)),
+            Some(false) | None => Err(self.paging.take_hook_error().unwrap_or_else(aborted_by_agent)),
         }
     }
 
-    fn restored(&mut self, pid: i32) {
+    fn on_restored(&mut self, pid: i32) {
         let pidfd = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         // Init is the shim's child, so its PID cannot be reused before it is reaped.
-        let Some(pidfd) = pidfd else { return self.restore_failed("CRIU did not report a valid PID for the restored init".to_owned()) };
-        if let Err(error) = die_with_parent(pid) {
+        let Some(pidfd) = pidfd else {
+            return self.restore_failed("CRIU did not report a valid PID for the restored init".to_owned());
+        };
+        if let Err(error) = set_parent_death_signal(pid) {
             // Init has exited already, or it may outlive the shim. In that case the agent finds no shim and
             // kills the cgroup.
-            complain("failed to set the container's parent-death signal", &error);
+            log_error("failed to set the container's parent-death signal", &error);
         }
-        if let Some(Err(cause)) = self.output.as_mut().map(Output::read_terminal) {
-            complain("failed to read the container's terminal", &cause);
+        if let Some(Err(cause)) = self.output.as_mut().map(ContainerIo::read_terminal) {
+            log_error("failed to read the container's terminal", &cause);
         }
         self.state.init = ProcessId::of(pid).or(self.state.init);
         self.init = Some(pidfd);
-        self.state.phase = Phase::Running;
+        self.state.phase = ContainerPhase::Running;
         self.state.started_at_ms = Some(unix_ms());
-        self.record();
-        self.tell(&Event::Restored { pid });
+        self.persist_state();
+        self.broadcast(&ShimEvent::Restored { pid });
         // Return the memory used during the restore to the kernel.
         trim_heap();
         if self.state.fenced {
             // The lease expired after the last hook.
-            self.on_lease_end();
+            self.on_lease_expired();
         }
     }
 
     /// Cleans up after a failed restore. CRIU has killed the restored processes, but the shim must reap init.
     fn restore_failed(&mut self, message: String) {
         if let Err(error) = self.bundle.cgroup.kill_all() {
-            complain("failed to kill the remaining processes of a failed restore", &error);
+            log_error("failed to kill the remaining processes of a failed restore", &error);
         }
-        if let Some(Ok(Some(init))) = self.state.init.map(Process::open)
+        if let Some(Ok(Some(init))) = self.state.init.map(ProcessHandle::open)
             && let Err(cause) = init.kill().and_then(|()| init.wait(std::time::Duration::from_secs(10)))
         {
-            complain("failed to reap the restored init", &cause);
+            log_error("failed to reap the restored init", &cause);
         }
-        self.tell(&Event::RestoreFailed { message: message.clone() });
+        self.broadcast(&ShimEvent::RestoreFailed { message: message.clone() });
         self.finish((255, None), Some(message));
     }
 }
 
 /// Whether the process referenced by a pidfd has exited.
-fn has_ended(process: &OwnedFd) -> bool {
+fn has_exited(process: &OwnedFd) -> bool {
     let now = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&now)).is_ok_and(|ended| ended == 1)
 }
 
-fn said_no() -> Refused {
-    Refused::because("the agent aborted the restore")
+fn aborted_by_agent() -> HookRefusal {
+    HookRefusal::because("the agent aborted the restore")
 }
 
 fn start_criu(
-    order: &RestoreOrder,
+    params: &RestoreParams,
     root: &Path,
-    externals: &[External],
+    externals: &[ExternalMount],
     bundle: &crate::bundle::Bundle,
     ends: &ContainerEnds,
-) -> Result<Prepared, Refusal> {
-    let mut criu = Criu::at(order.criu.clone());
-    if let Err(error) = criu.warm() {
-        complain("failed to cache CRIU's kernel feature checks", &error);
+) -> Result<PreparedRestore, Refusal> {
+    let mut criu = Criu::at(params.criu.clone());
+    if let Err(error) = criu.warm_cache() {
+        log_error("failed to cache CRIU's kernel feature checks", &error);
     }
-    let mount = |external: &External| {
+    let mount = |external: &ExternalMount| {
         Some(MountSource { path: external.path.clone(), source: external.staged.clone()? })
     };
     let spec = RestoreSpec {
-        images: order.images_dir.clone(),
-        logs: order.log_dir.clone(),
+        images: params.images_dir.clone(),
+        logs: params.log_dir.clone(),
         root: root.to_owned(),
         mounts: externals.iter().filter_map(mount).collect(),
         shares: bundle.role.shares(),
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
-        grant: Some(crate::grant::grant(bundle).map_err(refused)?),
-        log_level: order.log_level,
-        connections: order.connections,
-        verify: order.verify,
+        security_context: Some(crate::context::security_context(bundle).map_err(refused)?),
+        log_level: params.log_level,
+        connections: params.connections,
+        verify: params.verify,
     };
     prepare(
         &criu,
@@ -295,34 +303,34 @@ fn check_searchable(run_dir: &Path) -> Result<(), StageError> {
 /// Attaches all mounts under `run_dir`, from where CRIU bind-mounts them.
 fn stage(
     run_dir: &Path,
-    steps: Steps,
+    steps: MountSteps,
     empty: OwnedFd,
     masked: &[String],
-) -> Result<Vec<External>, StageError> {
+) -> Result<Vec<ExternalMount>, StageError> {
     let dir = run_dir.join("mounts");
     let mut externals = Vec::new();
     let mut null = None;
     let mut mounts = steps.mounts.into_iter();
     for step in steps.steps {
-        let What::Attach(backing) = step.what else { continue };
+        let MountAction::Attach(backing) = step.action else { continue };
         let Some(mount) = mounts.next() else { continue };
         let staged = dir.join(externals.len().to_string());
         attach(&mount, &staged)?;
-        if backing == Backing::Devices {
+        if backing == MountBacking::Devices {
             null = Some(stage_null(&staged, &dir.join("null"))?);
         }
-        externals.push(External { path: step.destination, backing, staged: Some(staged) });
+        externals.push(ExternalMount { path: step.destination, backing, staged: Some(staged) });
     }
     let empty_at = dir.join("empty");
     attach(&empty, &empty_at)?;
     for path in masked.iter().map(PathBuf::from) {
         // Whether a masked path exists, and its type, depend on the kernel of the restoring node.
         let (backing, staged) = match fs::metadata(&path) {
-            Ok(found) if found.is_dir() => (Backing::EmptyDir, Some(empty_at.clone())),
-            Ok(_file) => (Backing::NullFile, null.clone()),
+            Ok(found) if found.is_dir() => (MountBacking::EmptyDir, Some(empty_at.clone())),
+            Ok(_file) => (MountBacking::NullFile, null.clone()),
             Err(_missing) => continue,
         };
-        externals.push(External { path, backing, staged });
+        externals.push(ExternalMount { path, backing, staged });
     }
     Ok(externals)
 }
@@ -337,46 +345,46 @@ fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, StageError> {
 }
 
 /// Attaches a detached mount at `place` with private propagation, creating the mount point if needed.
-fn attach(mount: &OwnedFd, place: &Path) -> Result<(), StageError> {
+fn attach(mount: &OwnedFd, target: &Path) -> Result<(), StageError> {
     let attach = || {
         let stat = rustix::fs::fstat(mount)?;
         if rustix::fs::FileType::from_raw_mode(stat.st_mode) == rustix::fs::FileType::Directory {
-            fs::create_dir_all(place)?;
+            fs::create_dir_all(target)?;
         } else {
-            fs::write(place, "")?;
+            fs::write(target, "")?;
         }
-        move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-        mount_change(place, MountPropagationFlags::PRIVATE)?;
+        move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        mount_change(target, MountPropagationFlags::PRIVATE)?;
         Ok(())
     };
-    attach().map_err(|cause| StageError { path: place.to_owned(), cause })
+    attach().map_err(|cause| StageError { path: target.to_owned(), cause })
 }
 
 /// Creates the staging directories for the volumes. Nothing is mounted on them yet.
-fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<External>, StageError> {
+fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<ExternalMount>, StageError> {
     let stage = |(number, path)| {
-        let place = volume_place(root, number);
+        let place = volume_staging_path(root, number);
         fs::create_dir_all(&place).map_err(|cause| StageError { path: place.clone(), cause })?;
-        Ok(External { path, backing: Backing::Bind, staged: Some(place) })
+        Ok(ExternalMount { path, backing: MountBacking::Bind, staged: Some(place) })
     };
     destinations.into_iter().enumerate().map(stage).collect()
 }
 
 /// Returns a volume's staging path, next to the root under the shared mount.
-fn volume_place(root: &Path, number: usize) -> PathBuf {
+fn volume_staging_path(root: &Path, number: usize) -> PathBuf {
     root.with_file_name(format!("volume-{number}"))
 }
 
 /// Attaches the root filesystem and the volumes at their staging paths.
-fn attach_late((overlay, volumes): &(OwnedFd, Steps), root: &Path) -> Result<(), StageError> {
+fn attach_late((overlay, volumes): &(OwnedFd, MountSteps), root: &Path) -> Result<(), StageError> {
     attach(overlay, root)?;
     let mut volumes = volumes.mounts.iter().enumerate();
-    volumes.try_for_each(|(number, volume)| attach(volume, &volume_place(root, number)))
+    volumes.try_for_each(|(number, volume)| attach(volume, &volume_staging_path(root, number)))
 }
 
 /// Creates the root's mount point under a shared mount. CRIU may run in a copy of the shim's mount namespace,
 /// and shared propagation makes later mounts visible there.
-fn make_shared_root(run_dir: &Path) -> Result<PathBuf, StageError> {
+fn create_shared_root(run_dir: &Path) -> Result<PathBuf, StageError> {
     let shared = run_dir.join("rootfs");
     let root = shared.join("root");
     let make = || {

@@ -5,12 +5,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use container_checkpoint::criu::wire::{self, Message};
-use container_runtime::{Bundle, Event, Hook};
+use container_checkpoint::criu::wire::{self, RawMessage};
+use container_runtime::{Bundle, RestoreHook, ShimEvent};
 use nix::sys::stat::stat;
 
-use crate::node::{BASE, Node, PATIENCE, eventually, sh};
-use crate::{COUNTER, Checkpoint, copy, count, prepare, restore_until, take};
+use crate::node::{HOST_ID_BASE, Node, TEST_TIMEOUT, eventually, sh};
+use crate::{COUNTER, Checkpoint, copy, dump_container, prepare, restore_until, start_logging_script};
 
 /// The expected error text, and a function that tampers with the image directory.
 type Forgery = (&'static str, fn(&Path));
@@ -24,22 +24,24 @@ fn image(dir: &Path, name: &str) -> PathBuf {
         .expect(name)
 }
 
-fn edit_entries(dir: &Path, name: &str, change: impl FnOnce(&mut Vec<Message<'_>>)) {
+fn edit_entries(dir: &Path, name: &str, change: impl FnOnce(&mut Vec<RawMessage<'_>>)) {
     let path = image(dir, name);
     let bytes = fs::read(&path).expect("read");
     let (magic, body) = bytes.split_at(if name == "inventory" { 4 } else { 8 });
     let mut entries = wire::entries(body).collect::<Result<_, _>>().expect("entries");
     change(&mut entries);
-    fs::write(path, [magic, &wire::body(&entries)].concat()).expect("write");
+    fs::write(path, [magic, &wire::encode_body(&entries)].concat()).expect("write");
 }
 
 /// Applies `change` to every message at the field path `way`. Field numbers come from CRIU's `.proto` files.
-fn edit(dir: &Path, name: &str, way: &[u32], change: impl Fn(&mut Message<'_>)) {
-    edit_entries(dir, name, |entries| entries.iter_mut().for_each(|entry| descend(entry, way, &change)));
+fn edit(dir: &Path, name: &str, field_path: &[u32], change: impl Fn(&mut RawMessage<'_>)) {
+    edit_entries(dir, name, |entries| {
+        entries.iter_mut().for_each(|entry| descend(entry, field_path, &change))
+    });
 }
 
-fn descend(message: &mut Message<'_>, way: &[u32], change: &dyn Fn(&mut Message<'_>)) {
-    let Some((field, rest)) = way.split_first() else { return change(message) };
+fn descend(message: &mut RawMessage<'_>, field_path: &[u32], change: &dyn Fn(&mut RawMessage<'_>)) {
+    let Some((field, rest)) = field_path.split_first() else { return change(message) };
     let changed = message.messages(*field).flatten().map(|mut inner| {
         descend(&mut inner, rest, change);
         inner.encode()
@@ -53,7 +55,7 @@ fn set(dir: &Path, name: &str, way: &[u32], number: u32) {
     edit(dir, name, way, |message| message.set_numbers(*field, [number]));
 }
 
-fn edit_mount(dir: &Path, point: &str, change: impl Fn(&mut Message<'_>)) {
+fn edit_mount(dir: &Path, point: &str, change: impl Fn(&mut RawMessage<'_>)) {
     edit_entries(dir, "mountpoints", |all| {
         change(all.iter_mut().find(|one| one.path(7) == Ok(point.as_ref())).expect(point))
     });
@@ -68,7 +70,7 @@ fn share_with_node(dir: &Path, namespace: u32) {
     set(dir, "ids-1.", &[namespace], 99);
 }
 
-fn add_extent(maps: &mut Message<'_>) {
+fn add_extent(maps: &mut RawMessage<'_>) {
     let ours = maps.messages(1).flatten().map(|extent| extent.encode());
     // Maps container ID 65536 to host root.
     let all: Vec<_> = ours.chain([b"\x08\x80\x80\x04\x10\x00\x18\x01".to_vec()]).collect();
@@ -76,9 +78,9 @@ fn add_extent(maps: &mut Message<'_>) {
 }
 
 fn add_lock(dir: &Path) {
-    use container_checkpoint::locks::{Access, HeldLock, Kind, Lock};
-    let mut manifest = container_checkpoint::manifest::Manifest::read(dir).expect("read");
-    let lock = Lock { kind: Kind::Posix, access: Access::Read, start: 0, last: Some(u64::MAX) };
+    use container_checkpoint::locks::{FileLock, HeldLock, LockAccess, LockKind};
+    let mut manifest = container_checkpoint::manifest::DumpManifest::read(dir).expect("read");
+    let lock = FileLock { kind: LockKind::Posix, access: LockAccess::Read, start: 0, last: Some(u64::MAX) };
     manifest.locks.push(HeldLock { process: 1, fd: 1, lock });
     manifest.write(dir).expect("write");
 }
@@ -131,9 +133,9 @@ fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
     let mut events = container.events().expect("events");
     container.restore().expect("restore");
     let message = loop {
-        match events.next_within(PATIENCE).expect("in time").expect("the shim is running") {
-            Event::RestoreFailed { message } => break message,
-            Event::State { .. } => {}
+        match events.next_within(TEST_TIMEOUT).expect("in time").expect("the shim is running") {
+            ShimEvent::RestoreFailed { message } => break message,
+            ShimEvent::State { .. } => {}
             other => panic!("{other:?} instead of a refusal"),
         }
     };
@@ -149,25 +151,25 @@ fn resume(
     to: &Bundle,
     checkpoint: &Checkpoint,
 ) -> (container_runtime::Container, i32) {
-    let (container, _events) = restore_until(node, from, to, checkpoint, Hook::PostRestore);
-    container.answer(Hook::PostRestore, true).expect("reply to the hook");
+    let (container, _events) = restore_until(node, from, to, checkpoint, RestoreHook::PostRestore);
+    container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container resumes", || node.log(to).len() > 6);
     let init = container.status().expect("status").init.expect("init").pid;
     (container, init)
 }
 
 #[test]
-fn forged_images_are_refused_before_criu_reads_them() {
+fn rejects_forged_images_before_criu_runs() {
     let (a, b) = (Node::new(), Node::new());
-    let (first, container) = count(&a, &format!("sleep 1000 & {COUNTER}"));
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_logging_script(&a, &format!("sleep 1000 & {COUNTER}"));
+    let checkpoint = dump_container(&container, &first);
     let (images, real) = (checkpoint.images(), checkpoint.dir.path().join("real"));
     copy(images.clone(), real.clone());
-    for (says, forge) in FORGERIES {
-        eprintln!("expecting: {says}");
+    for (expected, forge) in FORGERIES {
+        eprintln!("expecting: {expected}");
         forge(&images);
         let message = refusal(&b, &first, &checkpoint);
-        assert!(message.contains(says), "{message}");
+        assert!(message.contains(expected), "{message}");
         fs::remove_dir_all(&images).expect("remove");
         copy(real.clone(), images.clone());
     }
@@ -177,11 +179,11 @@ fn forged_images_are_refused_before_criu_reads_them() {
 }
 
 #[test]
-fn a_container_from_a_laxer_node_gets_the_restrictions_of_this_one() {
+fn restore_adds_target_restrictions() {
     // Without flags, unshare(2) does nothing.
-    const ASKING: &str = "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
+    const UNSHARE_LOOP: &str = "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
     let (a, b) = (Node::new(), Node::new());
-    let mut from = a.bundle("count-0@1", &sh(ASKING));
+    let mut from = a.bundle("count-0@1", &sh(UNSHARE_LOOP));
     let lax = serde_json::json!({
         "defaultAction": "SCMP_ACT_ALLOW",
         "syscalls": [{ "names": ["reboot"], "action": "SCMP_ACT_ERRNO" }],
@@ -195,11 +197,14 @@ fn a_container_from_a_laxer_node_gets_the_restrictions_of_this_one() {
     eventually("the container calls unshare", || a.log(&from).len() > 1);
     assert_eq!(a.log(&from)[0], "0");
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
-        let to = node.script(name, ASKING);
-        let (restored, init) = resume(node, &from, &to, &take(&container, &from));
+        let to = node.script(name, UNSHARE_LOOP);
+        let (restored, init) = resume(node, &from, &to, &dump_container(&container, &from));
         let read = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect(file);
         assert_eq!(node.log(&to)[5], "1", "the syscall must be blocked after the restore");
-        assert!(read("status").contains("Seccomp_filters:\t4\n"), "the target's filters must be added only once");
+        assert!(
+            read("status").contains("Seccomp_filters:\t4\n"),
+            "the target's filters must be added only once"
+        );
         assert!(read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");
         (from, container) = (to, restored);
@@ -207,7 +212,7 @@ fn a_container_from_a_laxer_node_gets_the_restrictions_of_this_one() {
 }
 
 #[test]
-fn a_deleted_file_below_a_link_is_not_made_on_the_node() {
+fn deleted_file_under_symlink_is_not_created_on_host() {
     let (a, b) = (Node::new(), Node::new());
     let open_to_all = b.dir.path().join("open");
     fs::create_dir(&open_to_all).expect("mkdir");
@@ -215,8 +220,8 @@ fn a_deleted_file_below_a_link_is_not_made_on_the_node() {
     let changed = || stat(&open_to_all).map(|dir| (dir.st_mtime, dir.st_mtime_nsec)).expect("stat");
     let before = changed();
     let script = format!("busybox mkdir /b; exec 9>/b/x; echo content >&9; busybox rm -r /b; {COUNTER}");
-    let (first, container) = count(&a, &script);
-    let checkpoint = take(&container, &first);
+    let (first, container) = start_logging_script(&a, &script);
+    let checkpoint = dump_container(&container, &first);
     symlink(&open_to_all, first.upper_dir().join("b")).expect("link");
     let message = refusal(&b, &first, &checkpoint);
     assert!(message.contains("\"/b/x\", and that path now leads through a symbolic link"), "{message}");
@@ -224,20 +229,21 @@ fn a_deleted_file_below_a_link_is_not_made_on_the_node() {
     // A symlink created after validation resolves inside CRIU's own root.
     fs::remove_file(first.upper_dir().join("b")).expect("remove");
     let second = b.script("count-0@2", COUNTER);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
+    let (restored, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
     let root = format!("/proc/{}/root", restored.status().expect("status").init.expect("init").pid);
     let overlay = format!("{root}{}/run/count-0@2/rootfs/root", b.dir.path().display());
     let overlay = fs::File::open(overlay).expect("the container's root");
-    nix::unistd::setfsgid(BASE.into());
-    nix::unistd::setfsuid(BASE.into());
+    nix::unistd::setfsgid(HOST_ID_BASE.into());
+    nix::unistd::setfsuid(HOST_ID_BASE.into());
     let linked = rustix::fs::symlinkat(&open_to_all, overlay, "b");
     nix::unistd::setfsuid(0.into());
     nix::unistd::setfsgid(0.into());
     linked.expect("link");
     let sees_accounts = Path::new(&root).join("etc/passwd").exists();
     let programs = rustix::fs::statvfs(format!("{root}/usr")).expect("/usr").f_flag;
-    restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
-    events.next_within(PATIENCE).expect("in time");
+    restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
+    events.next_within(TEST_TIMEOUT).expect("in time");
     assert_eq!(changed(), before, "a file was created on the host");
     assert!(!sees_accounts && programs.contains(rustix::fs::StatVfsMountFlags::RDONLY));
 }

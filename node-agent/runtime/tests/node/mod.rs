@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use container_runtime::{
-    Bundle, CgroupRoot, Container, Event, Exit, IdMap, InstanceId, LogLimits, Overrides, Runtime, build_spec,
-    log_files,
+    Bundle, CgroupRoot, Container, ContainerExit, IdMap, InstanceId, LogLimits, Runtime, ShimEvent,
+    SpecOverrides, build_spec, log_files,
 };
 use oci_spec::image::ImageConfiguration;
 
 /// The first host ID of the test containers' user namespace mapping.
-pub(crate) const BASE: u32 = 700 * 65536;
+pub(crate) const HOST_ID_BASE: u32 = 700 * 65536;
 
 /// Timeout for any wait in the tests. Exceeding it indicates a hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 static NODES: AtomicU32 = AtomicU32::new(0);
 
@@ -36,7 +36,7 @@ impl Node {
         let cgroups = CgroupRoot::discover(Path::new(&name)).expect("cgroup layout");
         cgroups.ensure().expect("cgroup root");
         cgroups.cgroup().confine_devices().expect("confine devices");
-        make_image(&dir.path().join("image"));
+        create_image(&dir.path().join("image"));
         let runtime = open_runtime(dir.path());
         Self { runtime, cgroups, dir }
     }
@@ -50,18 +50,18 @@ impl Node {
         open_runtime(self.dir.path())
     }
 
-    pub(crate) fn bundle(&self, name: &str, overrides: &Overrides) -> Bundle {
+    pub(crate) fn bundle(&self, name: &str, overrides: &SpecOverrides) -> Bundle {
         let instance = InstanceId::new(name).expect("an id");
         Bundle {
             spec: build_spec(&ImageConfiguration::default(), overrides).expect("a specification"),
             user: None,
-            idmap: Some(IdMap::at(BASE)),
+            idmap: Some(IdMap::at(HOST_ID_BASE)),
             layers: vec![self.image()],
             writable_dir: self.runtime.instance_dir(&instance),
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
-            role: container_runtime::Role::Alone,
+            role: container_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
             files: Vec::new(),
             instance,
@@ -80,7 +80,7 @@ impl Node {
     }
 
     /// Runs a container to completion and returns its exit status and log lines.
-    pub(crate) fn run(&self, bundle: &Bundle) -> (Exit, Vec<String>) {
+    pub(crate) fn run(&self, bundle: &Bundle) -> (ContainerExit, Vec<String>) {
         let container = self.start(bundle);
         let exit = wait_exit(&container);
         (exit, self.log(bundle))
@@ -113,10 +113,10 @@ impl Drop for Node {
 
 fn open_runtime(dir: &Path) -> Runtime {
     let program = Path::new(env!("CARGO_BIN_EXE_dray-container"));
-    Runtime::with_program(dir.join("containers"), dir.join("run"), program).expect("a runtime")
+    Runtime::with_shim_binary(dir.join("containers"), dir.join("run"), program).expect("a runtime")
 }
 
-fn make_image(image: &Path) {
+fn create_image(image: &Path) {
     for dir in ["bin", "etc", "tmp", "root"] {
         fs::create_dir_all(image.join(dir)).expect("mkdir");
     }
@@ -131,16 +131,16 @@ fn make_image(image: &Path) {
     fs::write(image.join("etc/group"), "root:x:0:\nweb:x:102:\nlogs:x:200:web\n").expect("write");
 }
 
-pub(crate) fn sh(script: &str) -> Overrides {
-    Overrides { args: Some(vec!["sh".into(), "-c".into(), script.into()]), ..Overrides::default() }
+pub(crate) fn sh(script: &str) -> SpecOverrides {
+    SpecOverrides { args: Some(vec!["sh".into(), "-c".into(), script.into()]), ..SpecOverrides::default() }
 }
 
-pub(crate) fn wait_exit(container: &Container) -> Exit {
+pub(crate) fn wait_exit(container: &Container) -> ContainerExit {
     let mut events = container.events().expect("events");
     loop {
-        match events.next_within(PATIENCE).expect("an event in time").expect("the shim is running") {
-            Event::Exited { exit } => return exit,
-            Event::State { state } => match state.exit {
+        match events.next_within(TEST_TIMEOUT).expect("an event in time").expect("the shim is running") {
+            ShimEvent::Exited { exit } => return exit,
+            ShimEvent::State { state } => match state.exit {
                 Some(exit) => return exit,
                 None => continue,
             },
@@ -149,9 +149,9 @@ pub(crate) fn wait_exit(container: &Container) -> Exit {
     }
 }
 
-/// Polls `condition` until it holds. Panics after [`PATIENCE`].
+/// Polls `condition` until it holds. Panics after [`TEST_TIMEOUT`].
 pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     while !condition() {
         assert!(std::time::Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(2));

@@ -6,34 +6,34 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
 use container_checkpoint::{Freezer, preflight};
-use container_runtime::{Bundle, Container, Event, Hook, Overrides, bind_shared};
+use container_runtime::{Bundle, Container, RestoreHook, ShimEvent, SpecOverrides, bind_shared};
 use procfs::process::Process;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use rustix::termios::{tcgetattr, tcgetwinsize};
 use serde_json::{Value, json};
 
-use crate::node::{Node, PATIENCE, eventually, sh};
-use crate::{restore_until, take, take_with_store};
+use crate::node::{Node, TEST_TIMEOUT, eventually, sh};
+use crate::{dump_container, dump_with_store, restore_until};
 
 /// A running container and the configuration needed to restore it.
 struct Task {
-    program: Overrides,
+    program: SpecOverrides,
     bundle: Bundle,
     container: Container,
     node: Node,
 }
 
 #[test]
-fn sessions_keep_their_terminals() {
-    let task = Task::start(Overrides { terminal: false, ..perl(include_str!("sessions.pl")) });
+fn sessions_keep_terminals() {
+    let task = Task::start(SpecOverrides { terminal: false, ..perl(include_str!("sessions.pl")) });
     let with_terminal = task.processes().filter(|process| process.stat().expect("stat").tty_nr != 0);
     assert_eq!(with_terminal.count(), 14);
-    task.moved().moved();
+    task.migrate().migrate();
 }
 
 #[test]
-fn children_keep_the_terminal_of_the_container() {
+fn children_keep_container_terminal() {
     for script in [
         "child { child {} }",
         // nginx opens the terminal a second time, as /dev/stderr.
@@ -43,32 +43,32 @@ fn children_keep_the_terminal_of_the_container() {
         "give_up *STDIN; child { take *STDIN; child {} }",
         "give_up *STDIN; child { take *STDIN; briefly { foreground *STDIN } }",
     ] {
-        Task::start(perl(script)).moved().moved();
+        Task::start(perl(script)).migrate().migrate();
     }
 }
 
 #[test]
-fn a_nested_shell_keeps_its_job_control() {
-    let task = Task::start(Overrides { terminal: true, ..sh("echo ready; exec sh -i") });
-    task.types("sh -i\n");
-    task.types("name=inner; sh -c 'echo job $((1+1)); exec sleep 999'\n");
-    task.says("job 2");
-    let task = task.moved().moved();
-    task.types("\x1a");
-    task.says("Stopped");
-    task.types("echo $name shell >/dev/tty\n");
-    task.says("inner shell");
+fn nested_shell_keeps_job_control() {
+    let task = Task::start(SpecOverrides { terminal: true, ..sh("echo ready; exec sh -i") });
+    task.send_keys("sh -i\n");
+    task.send_keys("name=inner; sh -c 'echo job $((1+1)); exec sleep 999'\n");
+    task.wait_for_output("job 2");
+    let task = task.migrate().migrate();
+    task.send_keys("\x1a");
+    task.wait_for_output("Stopped");
+    task.send_keys("echo $name shell >/dev/tty\n");
+    task.wait_for_output("inner shell");
 }
 
 #[test]
-fn a_job_that_has_ended_stays_in_the_foreground() {
+fn exited_job_stays_foreground_group() {
     // A migration interrupts a sleep, in which case Perl's `sleep` returns zero.
     let script = "briefly { foreground *STDIN }; END { sleep 1 while print 'group ', tcgetpgrp(0), qq(.\n) }";
-    Task::start(perl(script)).moved().moved().says("group 2.");
+    Task::start(perl(script)).migrate().migrate().wait_for_output("group 2.");
 }
 
 #[test]
-fn preflight_names_what_cannot_be_restored() {
+fn preflight_reports_terminal_blockers() {
     for (script, fact) in [
         (
             "END { close $_ for STDIN, STDOUT, STDERR }",
@@ -82,17 +82,17 @@ fn preflight_names_what_cannot_be_restored() {
         ("opened '/dev/tty' for 1 .. 65", "1 (perl) has one of more than 64 descriptors of /dev/tty"),
     ] {
         let task = Task::start(perl(script));
-        eventually(fact, || task.obstacles() == [format!("process {fact}")]);
+        eventually(fact, || task.blockers() == [format!("process {fact}")]);
     }
 }
 
 #[test]
-fn a_false_description_makes_the_restore_fail() {
+fn forged_terminal_metadata_fails_restore() {
     let task = Task::start(perl("child {}"));
-    let checkpoint = take(&task.container, &task.bundle);
+    let checkpoint = dump_container(&task.container, &task.bundle);
     let path = checkpoint.images().join("dray.json");
     let truth: Value = serde_json::from_slice(&fs::read(&path).expect("read")).expect("a description");
-    for (field, lie, says) in [
+    for (field, forged, expected) in [
         ("number", json!(u32::MAX), "doesn't fit"),
         ("number", json!(7), "Unable to open"),
         ("openers", json!([]), "Unable to open"),
@@ -101,14 +101,14 @@ fn a_false_description_makes_the_restore_fail() {
         ("session/foreground", json!(-1), "Invalid argument"),
     ] {
         let mut description = truth.clone();
-        *description.pointer_mut(&format!("/terminals/0/{field}")).expect("the field") = lie;
+        *description.pointer_mut(&format!("/terminals/0/{field}")).expect("the field") = forged;
         fs::write(&path, description.to_string()).expect("write");
-        let (node, bundle) = place(&task.program);
+        let (node, bundle) = new_node_and_bundle(&task.program);
         let (restored, mut events) =
-            restore_until(&node, &task.bundle, &bundle, &checkpoint, Hook::SetupNamespaces);
-        restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
-        match events.next_within(PATIENCE).expect("in time").expect("alive") {
-            Event::RestoreFailed { message } => assert!(message.contains(says), "{field}: {message}"),
+            restore_until(&node, &task.bundle, &bundle, &checkpoint, RestoreHook::SetupNamespaces);
+        restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
+        match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
+            ShimEvent::RestoreFailed { message } => assert!(message.contains(expected), "{field}: {message}"),
             other => panic!("{field}: {other:?}"),
         }
         eventually("nothing is left", || bundle.cgroup.pids().expect("pids").is_empty());
@@ -116,18 +116,18 @@ fn a_false_description_makes_the_restore_fail() {
 }
 
 /// Returns overrides that run `script` on a terminal with the host's Perl.
-fn perl(script: &str) -> Overrides {
+fn perl(script: &str) -> SpecOverrides {
     let program =
         format!("{}END {{ sleep while 1 }} {script}; print qq(ready\\n)", include_str!("prelude.pl"));
-    Overrides {
+    SpecOverrides {
         args: Some(vec!["perl".into(), "-e".into(), program]),
         mounts: vec![bind_shared(Path::new("/usr"), Path::new("/usr"), true)],
         terminal: true,
-        ..Overrides::default()
+        ..SpecOverrides::default()
     }
 }
 
-fn place(program: &Overrides) -> (Node, Bundle) {
+fn new_node_and_bundle(program: &SpecOverrides) -> (Node, Bundle) {
     let node = Node::new();
     for dir in ["lib", "lib64"] {
         symlink(format!("usr/{dir}"), node.image().join(dir)).expect("link");
@@ -137,46 +137,48 @@ fn place(program: &Overrides) -> (Node, Bundle) {
 }
 
 impl Task {
-    fn start(program: Overrides) -> Self {
-        let (node, bundle) = place(&program);
+    fn start(program: SpecOverrides) -> Self {
+        let (node, bundle) = new_node_and_bundle(&program);
         let task = Self { container: node.start(&bundle), program, bundle, node };
-        task.says("ready");
+        task.wait_for_output("ready");
         task
     }
 
     /// Migrates the task to a new node and checks that its terminals are unchanged.
-    fn moved(self) -> Self {
-        assert_eq!(self.obstacles(), [""; 0]);
+    fn migrate(self) -> Self {
+        assert_eq!(self.blockers(), [""; 0]);
         let before = self.terminals();
-        let checkpoint = take_with_store(&self.container, &self.bundle);
-        let (node, bundle) = place(&self.program);
+        let checkpoint = dump_with_store(&self.container, &self.bundle);
+        let (node, bundle) = new_node_and_bundle(&self.program);
         let (container, mut events) =
-            restore_until(&node, &self.bundle, &bundle, &checkpoint, Hook::PostRestore);
+            restore_until(&node, &self.bundle, &bundle, &checkpoint, RestoreHook::PostRestore);
         let moved = Self { program: self.program, bundle, container, node };
         let after = moved.terminals();
         before.iter().zip(&after).for_each(|(before, after)| assert_eq!(before, after));
         assert_eq!(before.len(), after.len());
-        moved.container.answer(Hook::PostRestore, true).expect("reply to the hook");
-        while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-        eventually("all pages are loaded", || !moved.container.status().expect("status").filling);
+        moved.container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
+        while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. }))
+        {
+        }
+        eventually("all pages are loaded", || !moved.container.status().expect("status").loading_pages);
         moved
     }
 
-    fn types(&self, keys: &str) {
+    fn send_keys(&self, keys: &str) {
         let master = self.container.attach().expect("attach").input.expect("a terminal");
         File::from(master).write_all(keys.as_bytes()).expect("write");
     }
 
-    fn says(&self, text: &str) {
+    fn wait_for_output(&self, text: &str) {
         eventually(text, || self.node.log(&self.bundle).iter().any(|line| line.contains(text)));
     }
 
-    fn obstacles(&self) -> Vec<String> {
+    fn blockers(&self) -> Vec<String> {
         let state = self.container.status().expect("status");
         let freezer = Freezer::at(self.bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer");
         let mounts: Vec<_> = state.externals.into_iter().map(|external| external.path).collect();
         let report = preflight::inspect(state.init.expect("init").pid, &freezer, &mounts).expect("a report");
-        report.blockers.iter().map(preflight::Blocker::fact).collect()
+        report.blockers.iter().map(preflight::Blocker::problem).collect()
     }
 
     fn processes(&self) -> impl Iterator<Item = Process> {
@@ -193,7 +195,7 @@ impl Task {
 /// Describes the process's controlling terminal and each terminal that it has open, one line each.
 fn describe(process: &Process) -> Vec<String> {
     let (stat, status) = (process.stat().expect("stat"), process.status().expect("status"));
-    let name = crate::memory::number_inside(process.pid);
+    let name = crate::memory::container_pid(process.pid);
     let (terminal, foreground, pending) = (stat.tty_nr, stat.tpgid == stat.pgrp, status.shdpnd);
     let mut lines =
         vec![format!("{name} has terminal {terminal}, foreground {foreground}, signals {pending:x}")];

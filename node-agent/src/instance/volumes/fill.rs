@@ -1,9 +1,9 @@
 //! Populates empty volumes with the container image's files at their mount paths (`fromImage`).
 
-use super::{Home, volumes};
+use super::{LocalVolume, volumes};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_image::Files;
+use container_image::ImageFiles;
 use container_volume::sync_parent;
 use dray_linux::file::replace_file_durably;
 use dray_model::ids::InstanceId;
@@ -15,7 +15,7 @@ pub(crate) fn fill_volumes(
     machine: &Machine,
     id: &InstanceId,
     container: &Container,
-    image: Files<'_>,
+    image: ImageFiles<'_>,
 ) -> Result<()> {
     let homes = volumes(machine, id)?;
     for wanted in &container.volumes {
@@ -26,13 +26,13 @@ pub(crate) fn fill_volumes(
     Ok(())
 }
 
-fn fill(home: &Home, container: &str, wanted: &VolumeMount, image: Files<'_>) -> Result<()> {
+fn fill(home: &LocalVolume, container: &str, wanted: &VolumeMount, image: ImageFiles<'_>) -> Result<()> {
     // This marker reveals an interrupted copy. It must be removed before the container writes to the volume.
     let unfinished = home.dir.join(format!("filling-{container}"));
-    if wanted.from_image && (unfinished.exists() || fs::read_dir(home.files())?.next().is_none()) {
+    if wanted.from_image && (unfinished.exists() || fs::read_dir(home.mount_point())?.next().is_none()) {
         replace_file_durably(&unfinished, &[])?;
-        image.copy_directory(wanted.mount_path.as_ref(), &home.files())?;
-        rustix::fs::syncfs(File::open(home.files())?)?;
+        image.copy_directory(wanted.mount_path.as_ref(), &home.mount_point())?;
+        rustix::fs::syncfs(File::open(home.mount_point())?)?;
     }
     if unfinished.exists() {
         fs::remove_file(&unfinished)?;

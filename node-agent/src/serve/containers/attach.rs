@@ -1,14 +1,14 @@
 //! Attaches a client to the stdio of a container's main process. The container keeps running when the client
 //! disconnects.
 
-use crate::serve::chosen::Chosen;
 use crate::serve::exec::resize;
-use crate::serve::pipes::{watched, write_all};
-use crate::serve::{Agent, Answers, failed};
+use crate::serve::pipes::{async_fd, write_all};
+use crate::serve::selected::SelectedContainer;
+use crate::serve::{AgentService, ResponseStream, internal_error};
 use anyhow::Context as _;
-use container_runtime::Heard;
+use container_runtime::AttachPacket;
 use dray_proto::v1::attach_request::Message;
-use dray_proto::v1::attach_response::Message as Said;
+use dray_proto::v1::attach_response::Message as ResponseMessage;
 use dray_proto::v1::{AttachRequest, AttachResponse, Attached};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,29 +18,29 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-type Answer = mpsc::Sender<Result<AttachResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<AttachResponse, Status>>;
 
 /// Attaches to the container specified in the stream's first message.
 pub(super) async fn attach(
-    agent: &Agent,
+    agent: &AgentService,
     mut requests: Streaming<AttachRequest>,
-) -> Result<Answers<AttachResponse>, Status> {
+) -> Result<ResponseStream<AttachResponse>, Status> {
     let Some(Message::Start(wanted)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the container"));
     };
-    let chosen = Chosen::find(agent, &wanted)?;
+    let chosen = SelectedContainer::find(agent, &wanted)?;
     let container = chosen.running(agent).await?;
     let ends = agent
         .machine
         .blocking(move |_| container.attach().context("failed to attach to the container"))
         .await
-        .map_err(|error| failed(&error))?;
-    let (output, input) = (watched(ends.output)?, ends.input.map(watched).transpose()?);
+        .map_err(|error| internal_error(&error))?;
+    let (output, input) = (async_fd(ends.output)?, ends.input.map(async_fd).transpose()?);
     let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
     let (answer, answers) = mpsc::channel(16);
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
-        say(&answer, Said::Attached(attached)).await;
+        respond(&answer, ResponseMessage::Attached(attached)).await;
         let feeding = input.map(|input| tokio::spawn(feed(requests, input, attached)));
         let code = tokio::select! {
             // Cancel-safe: every arm ends the session, so the others' progress doesn't matter.
@@ -53,31 +53,31 @@ pub(super) async fn attach(
         let has_left = chosen.has_left(&assignment.borrow());
         match code {
             _ if has_left => drop(answer.send(Err(Status::aborted("task is no longer on this node"))).await),
-            Some(code) => say(&answer, Said::ExitCode(code)).await,
-            None => drop(answer.send(Err(chosen.refusal("is no longer running"))).await),
+            Some(code) => respond(&answer, ResponseMessage::ExitCode(code)).await,
+            None => drop(answer.send(Err(chosen.precondition_error("is no longer running"))).await),
         }
     });
     Ok(ReceiverStream::new(answers))
 }
 
-async fn say(answer: &Answer, said: Said) {
+async fn respond(answer: &ResponseSender, message: ResponseMessage) {
     // Ignore a send failure: the client has disconnected.
-    let _ = answer.send(Ok(AttachResponse { message: Some(said) })).await;
+    let _ = answer.send(Ok(AttachResponse { message: Some(message) })).await;
 }
 
 /// Forwards the container's output until it exits. Returns the exit code, or `None` if the shim has died.
-async fn pump(output: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<i32> {
-    let mut packet = vec![0; Heard::BYTES_MAX];
+async fn pump(output: &AsyncFd<OwnedFd>, answer: &ResponseSender) -> Option<i32> {
+    let mut packet = vec![0; AttachPacket::BYTES_MAX];
     loop {
         let read = output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut packet[..])?));
         let length = read.await.ok()?;
-        let said = match Heard::parse(&packet[..length])? {
-            Heard::Stdout(bytes) => Said::Stdout(bytes.to_vec().into()),
-            Heard::Stderr(bytes) => Said::Stderr(bytes.to_vec().into()),
-            Heard::Gap => Said::Gap(true),
-            Heard::Exited(code) => return Some(code),
+        let message = match AttachPacket::parse(&packet[..length])? {
+            AttachPacket::Stdout(bytes) => ResponseMessage::Stdout(bytes.to_vec().into()),
+            AttachPacket::Stderr(bytes) => ResponseMessage::Stderr(bytes.to_vec().into()),
+            AttachPacket::Gap => ResponseMessage::Gap(true),
+            AttachPacket::Exited(code) => return Some(code),
         };
-        say(answer, said).await;
+        respond(answer, message).await;
     }
 }
 

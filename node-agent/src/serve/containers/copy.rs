@@ -4,13 +4,13 @@
 //! A migration doesn't freeze the helper and could miss its writes, so a copy fails as soon as the task
 //! starts migrating.
 
-use crate::serve::chosen::Chosen;
-use crate::serve::{Agent, Answers};
+use crate::serve::selected::SelectedContainer;
+use crate::serve::{AgentService, ResponseStream};
 use container_runtime::CopyRequest;
 use dray_model::MigrationPhase;
 use dray_model::assignment::Assignment;
 use dray_proto::v1::copy_in_request::Message;
-use dray_proto::v1::copy_response::Message as Said;
+use dray_proto::v1::copy_response::Message as ResponseMessage;
 use dray_proto::v1::{ContainerRef, CopyDone, CopyInRequest, CopyInStart, CopyOutRequest, CopyResponse};
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -25,71 +25,80 @@ use tonic::{Status, Streaming};
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Error predicate for a task that migrates or is removed during a copy.
-const MOVES: &str = "is being migrated or removed; retry the copy once it is running on its new node";
+const MIGRATING_MESSAGE: &str =
+    "is being migrated or removed; retry the copy once it is running on its new node";
 
-type Answer = mpsc::Sender<Result<CopyResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<CopyResponse, Status>>;
 type Upload = Streaming<CopyInRequest>;
 
 pub(super) async fn copy_out(
-    agent: &Agent,
+    agent: &AgentService,
     request: CopyOutRequest,
-) -> Result<Answers<CopyResponse>, Status> {
+) -> Result<ResponseStream<CopyResponse>, Status> {
     let CopyOutRequest { container, path, follow_link } = request;
-    begin(agent, &container.unwrap_or_default(), CopyRequest::Out { path, follow_link }, None).await
+    start_copy(agent, &container.unwrap_or_default(), CopyRequest::Out { path, follow_link }, None).await
 }
 
-pub(super) async fn copy_in(agent: &Agent, mut upload: Upload) -> Result<Answers<CopyResponse>, Status> {
+pub(super) async fn copy_in(
+    agent: &AgentService,
+    mut upload: Upload,
+) -> Result<ResponseStream<CopyResponse>, Status> {
     let first = upload.message().await?.and_then(|request| request.message);
     let Some(Message::Start(CopyInStart { container, path, name, owners })) = first else {
         return Err(Status::invalid_argument("the first message must specify the destination"));
     };
     let request = CopyRequest::In { path: path.into(), name, owners };
-    begin(agent, &container.unwrap_or_default(), request, Some(upload)).await
+    start_copy(agent, &container.unwrap_or_default(), request, Some(upload)).await
 }
 
-async fn begin(
-    agent: &Agent,
+async fn start_copy(
+    agent: &AgentService,
     wanted: &ContainerRef,
     request: CopyRequest,
     upload: Option<Upload>,
-) -> Result<Answers<CopyResponse>, Status> {
-    let chosen = Chosen::find(agent, wanted)?;
+) -> Result<ResponseStream<CopyResponse>, Status> {
+    let chosen = SelectedContainer::find(agent, wanted)?;
     let state = chosen.started(agent).await?;
-    if moves(&chosen, &agent.node.assignment()) {
-        return Err(chosen.refusal(MOVES));
+    if is_migrating_or_gone(&chosen, &agent.node.assignment()) {
+        return Err(chosen.precondition_error(MIGRATING_MESSAGE));
     }
     let helper = Command::from(agent.machine.runtime.copy_command(&state, request)?).spawn()?;
     let (answer, answers) = mpsc::channel(8);
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
         let done = tokio::select! {
-            // Dropping `attend` closes the helper's pipes, so the helper removes its incomplete file and
+            // Dropping `drive_helper` closes the helper's pipes, so the helper removes its incomplete file and
             // exits.
             biased;
-            _ = assignment.wait_for(|now| moves(&chosen, now)) => Err(chosen.refusal(MOVES)),
+            _ = assignment.wait_for(|now| is_migrating_or_gone(&chosen, now)) => Err(chosen.precondition_error(MIGRATING_MESSAGE)),
             () = answer.closed() => return,
-            done = attend(helper, upload, &answer) => done,
+            done = drive_helper(helper, upload, &answer) => done,
         };
         // Ignore a send failure: the client has disconnected.
-        let _ = answer.send(done.map(|done| CopyResponse { message: Some(Said::Done(done)) })).await;
+        let _ =
+            answer.send(done.map(|done| CopyResponse { message: Some(ResponseMessage::Done(done)) })).await;
     });
     Ok(ReceiverStream::new(answers))
 }
 
-fn moves(chosen: &Chosen, assignment: &Assignment) -> bool {
+fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> bool {
     let mut undecided =
         assignment.migrations.values().filter(|migration| migration.phase < MigrationPhase::Committed);
     chosen.has_left(assignment) || undecided.any(|migration| migration.task.task == chosen.task.task)
 }
 
 /// Streams data through the copy helper's pipes until it exits.
-async fn attend(mut helper: Child, upload: Option<Upload>, answer: &Answer) -> Result<CopyDone, Status> {
+async fn drive_helper(
+    mut helper: Child,
+    upload: Option<Upload>,
+    answer: &ResponseSender,
+) -> Result<CopyDone, Status> {
     let feeding = upload.zip(helper.stdin.take()).map(|(upload, stdin)| tokio::spawn(feed(upload, stdin)));
     let _feeding = feeding.map(AbortOnDropHandle::new);
     let stdout = helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
     let ((), ended) = tokio::try_join!(pump(stdout, answer), helper.wait_with_output())?;
-    let said = String::from_utf8_lossy(&ended.stderr);
-    match said.trim() {
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    match stderr.trim() {
         warnings if ended.status.success() => {
             Ok(CopyDone { warnings: warnings.lines().map(Into::into).collect() })
         }
@@ -105,10 +114,10 @@ async fn feed(mut upload: Upload, mut stdin: ChildStdin) -> std::io::Result<()> 
     Ok(())
 }
 
-async fn pump(stdout: ChildStdout, answer: &Answer) -> std::io::Result<()> {
+async fn pump(stdout: ChildStdout, answer: &ResponseSender) -> std::io::Result<()> {
     let mut chunks = ReaderStream::with_capacity(stdout, CHUNK_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
-        let sent = answer.send(Ok(CopyResponse { message: Some(Said::Chunk(chunk)) })).await;
+        let sent = answer.send(Ok(CopyResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;
         sent.map_err(|_| std::io::ErrorKind::BrokenPipe)?;
     }
     Ok(())

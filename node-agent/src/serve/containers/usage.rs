@@ -1,53 +1,56 @@
 //! Lists a container's processes (`top`) and reports containers' resource usage (`stats`).
 
 use crate::machine::Machine;
-use crate::serve::chosen::Chosen;
-use crate::serve::{Agent, failed};
+use crate::serve::selected::SelectedContainer;
+use crate::serve::{AgentService, internal_error};
 use anyhow::Result;
-use container_runtime::ProcessFacts;
+use container_runtime::ProcessInfo;
 use dray_linux::clock::boot_ms;
 use dray_proto::v1::{ContainerProcess, ContainerRef, ContainerStats, StatsResponse, TopResponse};
 use tonic::Status;
 
-pub(super) async fn top(agent: &Agent, wanted: &ContainerRef) -> Result<TopResponse, Status> {
-    let chosen = Chosen::find(agent, wanted)?;
+pub(super) async fn top(agent: &AgentService, wanted: &ContainerRef) -> Result<TopResponse, Status> {
+    let chosen = SelectedContainer::find(agent, wanted)?;
     chosen.running(agent).await?;
     let listed = agent.machine.blocking(move |machine| {
         let all = machine.cgroups.instance(&chosen.name).processes()?;
         Ok(all.into_iter().map(process).collect())
     });
-    Ok(TopResponse { processes: listed.await.map_err(|error| failed(&error))? })
+    Ok(TopResponse { processes: listed.await.map_err(|error| internal_error(&error))? })
 }
 
-fn process(facts: ProcessFacts) -> ContainerProcess {
-    let ProcessFacts { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = facts;
+fn process(facts: ProcessInfo) -> ContainerProcess {
+    let ProcessInfo { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = facts;
     ContainerProcess { pid, parent, uid, state: state.into(), threads, cpu_ms, resident_bytes, command }
 }
 
 /// Reads the usage counters of all running containers of the given tasks. Tasks not on this node are skipped.
-pub(super) async fn stats(agent: &Agent, tasks: &[String]) -> Result<StatsResponse, Status> {
+pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<StatsResponse, Status> {
     let assignment = agent.node.assignment();
     let mut all = Vec::new();
     for task in tasks.iter().filter_map(|task| assignment.tasks.get(&task.parse().ok()?)) {
         for container in &task.template.containers {
             let wanted = ContainerRef { task: task.task.to_string(), container: container.name.clone() };
-            all.extend(Chosen::find(agent, &wanted));
+            all.extend(SelectedContainer::find(agent, &wanted));
         }
     }
     let read = agent.machine.blocking(move |machine| {
         all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
     });
-    Ok(StatsResponse { containers: read.await.map_err(|error| failed(&error))?, warnings: Vec::new() })
+    Ok(StatsResponse {
+        containers: read.await.map_err(|error| internal_error(&error))?,
+        warnings: Vec::new(),
+    })
 }
 
 /// Reads one container's usage counters. Returns `None` if the container has no processes.
-fn counters(machine: &Machine, chosen: &Chosen) -> Result<Option<ContainerStats>> {
+fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<ContainerStats>> {
     let cgroup = machine.cgroups.instance(&chosen.name);
     if cgroup.pids()?.is_empty() {
         return Ok(None);
     }
     let (usage, at_ms) = (cgroup.usage()?, boot_ms());
-    let io = usage.io.or_else(|| cgroup.io_of_processes());
+    let io = usage.io.or_else(|| cgroup.process_io());
     let (received_bytes, sent_bytes) = cgroup.network_bytes().unzip();
     Ok(Some(ContainerStats {
         task: chosen.task.task.to_string(),

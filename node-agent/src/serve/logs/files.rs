@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use container_runtime::log_files;
-use dray_proto::v1::{LogLine, LogPlace, Stream};
+use dray_proto::v1::{LogCursor, LogLine, Stream};
 use serde::Deserialize;
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Seek, SeekFrom};
@@ -13,11 +13,11 @@ use std::time::UNIX_EPOCH;
 
 /// A log line, or a fragment of a long one, with its position in the log. The last fragment of a line ends
 /// with a newline.
-pub(super) type Piece = (LogPlace, LogLine);
+pub(super) type LogEntry = (LogCursor, LogLine);
 
 /// One JSON record of a log file, as written by the shim.
 #[derive(Deserialize)]
-struct Record {
+struct LogRecord {
     t: String,
     s: String,
     m: String,
@@ -26,8 +26,8 @@ struct Record {
     p: bool,
 }
 
-impl From<Record> for LogLine {
-    fn from(record: Record) -> LogLine {
+impl From<LogRecord> for LogLine {
+    fn from(record: LogRecord) -> LogLine {
         let at = humantime::parse_rfc3339(&record.t).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let stream = if record.s == "stderr" { Stream::Stderr } else { Stream::Stdout };
         let exact = record.b.and_then(|bytes| BASE64_STANDARD.decode(bytes).ok());
@@ -41,18 +41,18 @@ impl From<Record> for LogLine {
 }
 
 /// A reader over all files of one container's log.
-pub(super) struct Log {
+pub(super) struct LogReader {
     dir: PathBuf,
     /// The file being read. `None` until the first file is opened.
     file: Option<LogFile>,
 }
 
-impl Log {
+impl LogReader {
     /// Opens a log. Reading resumes after the entry `after` if the log contains it, and otherwise starts at
     /// the beginning.
-    pub(super) fn open(dir: &Path, after: Option<LogPlace>) -> Result<Log> {
+    pub(super) fn open(dir: &Path, after: Option<LogCursor>) -> Result<LogReader> {
         let dir = dir.to_owned();
-        let Some(after) = after else { return Ok(Log { dir, file: None }) };
+        let Some(after) = after else { return Ok(LogReader { dir, file: None }) };
         let mut found = None;
         if let Some((begins, path)) = log_files(&dir)?.range(..=after.position).next_back()
             && let Some(mut file) = LogFile::open(path, *begins)?
@@ -62,18 +62,18 @@ impl Log {
                 found = Some(file);
             }
         }
-        Ok(Log { dir, file: found })
+        Ok(LogReader { dir, file: found })
     }
 
     /// Reads up to `most` entries. A shorter result means that the current end of the log was reached.
-    pub(super) fn read(&mut self, most: usize) -> Result<Vec<Piece>> {
+    pub(super) fn read(&mut self, limit: usize) -> Result<Vec<LogEntry>> {
         let mut pieces = Vec::new();
         loop {
             // Look for the next file before reading: if it exists, the current file is complete.
             let next = self.next_file()?;
             while let Some(piece) = self.file.as_mut().map_or(Ok(None), LogFile::next)? {
                 pieces.push(piece);
-                if pieces.len() == most {
+                if pieces.len() == limit {
                     return Ok(pieces);
                 }
             }
@@ -90,10 +90,10 @@ impl Log {
     fn next_file(&self) -> Result<Option<(u64, PathBuf)>> {
         let files = log_files(&self.dir)?;
         let current = self.file.as_ref().filter(|file| {
-            let there = files.get(&file.begins).and_then(|path| std::fs::metadata(path).ok());
+            let there = files.get(&file.start_offset).and_then(|path| std::fs::metadata(path).ok());
             there.is_some_and(|there| there.ino() == file.inode)
         });
-        Ok(files.into_iter().find(|(begins, _)| current.is_none_or(|current| *begins > current.begins)))
+        Ok(files.into_iter().find(|(begins, _)| current.is_none_or(|current| *begins > current.start_offset)))
     }
 }
 
@@ -101,7 +101,7 @@ impl Log {
 struct LogFile {
     reader: BufReader<File>,
     inode: u64,
-    begins: u64,
+    start_offset: u64,
     /// Offset of the next line within the whole log.
     position: u64,
     /// The start of a line that the shim hasn't finished writing.
@@ -109,24 +109,24 @@ struct LogFile {
 }
 
 impl LogFile {
-    fn open(path: &Path, begins: u64) -> Result<Option<LogFile>> {
+    fn open(path: &Path, start_offset: u64) -> Result<Option<LogFile>> {
         let file = match File::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             file => file.with_context(|| format!("failed to open {}", path.display()))?,
         };
         let inode = file.metadata()?.ino();
         let reader = BufReader::new(file);
-        Ok(Some(LogFile { reader, inode, begins, position: begins, partial: Vec::new() }))
+        Ok(Some(LogFile { reader, inode, start_offset, position: start_offset, partial: Vec::new() }))
     }
 
     fn seek(&mut self, position: u64) -> Result<()> {
-        self.reader.seek(SeekFrom::Start(position.saturating_sub(self.begins)))?;
+        self.reader.seek(SeekFrom::Start(position.saturating_sub(self.start_offset)))?;
         self.position = position;
         Ok(())
     }
 
     /// Reads the next complete record, skipping corrupt ones.
-    fn next(&mut self) -> Result<Option<Piece>> {
+    fn next(&mut self) -> Result<Option<LogEntry>> {
         loop {
             let read = self.reader.read_until(b'\n', &mut self.partial)?;
             if read == 0 || self.partial.last() != Some(&b'\n') {
@@ -134,10 +134,10 @@ impl LogFile {
             }
             let position = self.position;
             self.position += self.partial.len() as u64;
-            let record = serde_json::from_slice::<Record>(&self.partial);
+            let record = serde_json::from_slice::<LogRecord>(&self.partial);
             self.partial.clear();
             if let Ok(line) = record.map(LogLine::from) {
-                return Ok(Some((LogPlace { position, at_ms: line.at_ms }, line)));
+                return Ok(Some((LogCursor { position, at_ms: line.at_ms }, line)));
             }
         }
     }
@@ -148,7 +148,7 @@ pub(super) mod tests {
     use super::*;
     use std::fs;
 
-    /// Appends lines to the log file that starts at offset `begins`. Returns the start offset of the next
+    /// Appends lines to the log file that starts at offset `start_offset`. Returns the start offset of the next
     /// file.
     pub(crate) fn write(dir: &Path, begins: u64, numbers: std::ops::Range<u64>) -> u64 {
         let path = dir.join(format!("{begins:020}.log"));
@@ -162,47 +162,47 @@ pub(super) mod tests {
         begins + text.len() as u64
     }
 
-    fn read(log: &mut Log) -> Vec<(LogPlace, String)> {
+    fn read(log: &mut LogReader) -> Vec<(LogCursor, String)> {
         let text = |line: LogLine| String::from_utf8_lossy(&line.text).trim().to_owned();
         log.read(usize::MAX).unwrap().into_iter().map(|(place, line)| (place, text(line))).collect()
     }
 
-    fn texts(log: &mut Log) -> String {
+    fn texts(log: &mut LogReader) -> String {
         read(log).into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn whoever_has_read_a_line_goes_on_after_it() {
+    fn resumes_after_given_line() {
         let dir = tempfile::tempdir().unwrap();
         let second = write(dir.path(), 0, 1..4);
         write(dir.path(), second, 4..7);
-        let lines = read(&mut Log::open(dir.path(), None).unwrap());
+        let lines = read(&mut LogReader::open(dir.path(), None).unwrap());
         assert_eq!(lines.len(), 6);
         for (i, (place, _)) in lines.iter().enumerate() {
-            let rest = read(&mut Log::open(dir.path(), Some(*place)).unwrap());
+            let rest = read(&mut LogReader::open(dir.path(), Some(*place)).unwrap());
             assert_eq!(rest, lines[i + 1..]);
         }
     }
 
     #[test]
-    fn a_log_without_the_line_is_another() {
+    fn unknown_position_restarts_from_beginning() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 0, 1..3);
-        let (second, _) = read(&mut Log::open(dir.path(), None).unwrap())[1];
+        let (second, _) = read(&mut LogReader::open(dir.path(), None).unwrap())[1];
         for place in [
-            LogPlace { at_ms: second.at_ms + 1, ..second },
-            LogPlace { position: second.position + 1, ..second },
-            LogPlace { position: 1000, ..second },
+            LogCursor { at_ms: second.at_ms + 1, ..second },
+            LogCursor { position: second.position + 1, ..second },
+            LogCursor { position: 1000, ..second },
         ] {
-            assert_eq!(texts(&mut Log::open(dir.path(), Some(place)).unwrap()), "1 2", "{place:?}");
+            assert_eq!(texts(&mut LogReader::open(dir.path(), Some(place)).unwrap()), "1 2", "{place:?}");
         }
     }
 
     #[test]
-    fn a_log_is_followed_from_file_to_file_and_run_to_run() {
+    fn follows_across_rotation_and_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (logs, previous) = (dir.path().join("logs"), dir.path().join("previous"));
-        let mut log = Log::open(&logs, None).unwrap();
+        let mut log = LogReader::open(&logs, None).unwrap();
         assert_eq!(texts(&mut log), "");
         write(&logs, 0, 1..3);
         assert_eq!(texts(&mut log), "1 2");

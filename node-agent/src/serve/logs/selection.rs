@@ -1,7 +1,7 @@
 //! Filters log lines by `--since` and `--tail`. A line split into several entries is selected whole or not at
 //! all. Does no I/O.
 
-use super::files::Piece;
+use super::files::LogEntry;
 use dray_proto::v1::Stream;
 use std::collections::VecDeque;
 
@@ -10,12 +10,12 @@ const TAIL_LINES_MAX: u64 = 100_000;
 
 /// A filter that is fed all entries of a log in order. Lines are numbered in the order in which they start.
 #[derive(Default)]
-pub(super) struct Selection {
+pub(super) struct LogFilter {
     since_ms: u64,
     /// The `--tail` line count. `None` if not requested, or once the end of the log has been reached.
     tail_lines: Option<u64>,
     /// Buffered entries that may belong to the tail, with their line numbers.
-    tail: VecDeque<(u64, Piece)>,
+    tail: VecDeque<(u64, LogEntry)>,
     /// The number of the next line.
     next: u64,
     /// Number of the first selected line. Earlier lines are skipped.
@@ -24,17 +24,17 @@ pub(super) struct Selection {
     open: [Option<u64>; 2],
 }
 
-impl Selection {
-    pub(super) fn new(since_ms: u64, tail_lines: Option<u64>) -> Selection {
-        Selection {
+impl LogFilter {
+    pub(super) fn new(since_ms: u64, tail_lines: Option<u64>) -> LogFilter {
+        LogFilter {
             since_ms,
             tail_lines: tail_lines.map(|lines| lines.min(TAIL_LINES_MAX)),
-            ..Selection::default()
+            ..LogFilter::default()
         }
     }
 
     /// Feeds one entry to the filter. Returns the entry if it should be sent now.
-    pub(super) fn pass(&mut self, piece: Piece) -> Option<Piece> {
+    pub(super) fn pass(&mut self, piece: LogEntry) -> Option<LogEntry> {
         let number = self.number(&piece);
         let Some(most) = self.tail_lines else { return (number >= self.first).then_some(piece) };
         self.first = self.first.max(self.next.saturating_sub(most));
@@ -47,13 +47,13 @@ impl Selection {
 
     /// Returns the buffered tail once the end of the log is reached. All lines that start later pass the
     /// filter.
-    pub(super) fn take_tail(&mut self) -> Vec<Piece> {
+    pub(super) fn take_tail(&mut self) -> Vec<LogEntry> {
         (self.since_ms, self.tail_lines) = (0, None);
         let tail = std::mem::take(&mut self.tail).into_iter();
         tail.filter(|(number, _)| *number >= self.first).map(|(_, piece)| piece).collect()
     }
 
-    fn number(&mut self, (_, line): &Piece) -> u64 {
+    fn number(&mut self, (_, line): &LogEntry) -> u64 {
         let open = &mut self.open[usize::from(line.stream() == Stream::Stderr)];
         let number = open.unwrap_or(self.next);
         *open = (!line.text.ends_with(b"\n")).then_some(number);
@@ -68,13 +68,13 @@ impl Selection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_proto::v1::{LogLine, LogPlace};
+    use dray_proto::v1::{LogCursor, LogLine};
 
     #[test]
-    fn a_line_is_chosen_as_a_whole() {
+    fn split_lines_are_selected_whole() {
         let piece = |(text, at_ms): (&'static str, u64)| {
             let stream = if text == "E\n" { Stream::Stderr } else { Stream::Stdout };
-            (LogPlace::default(), LogLine { at_ms, stream: stream.into(), text: text.into() })
+            (LogCursor::default(), LogLine { at_ms, stream: stream.into(), text: text.into() })
         };
         for (since_ms, tail, expected) in [
             (0, Some(1), "cd"),
@@ -83,7 +83,7 @@ mod tests {
             (1, None, "E\ncd"),
             (4, None, ""),
         ] {
-            let mut selection = Selection::new(since_ms, tail);
+            let mut selection = LogFilter::new(since_ms, tail);
             let pieces = ["a", "E\n", "b\n", "c", "d"].into_iter().zip(0..).map(piece);
             let mut sent: Vec<_> = pieces.filter_map(|piece| selection.pass(piece)).collect();
             sent.extend(selection.take_tail());

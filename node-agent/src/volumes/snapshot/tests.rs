@@ -1,5 +1,5 @@
 use super::*;
-use container_volume::Target;
+use container_volume::BlockReceiver;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,21 +30,21 @@ impl Group {
         let input = |index| {
             let (image, files) = (self.path("image", index), self.path("files", index));
             let is_mounted = volume::usage(&image, &files).is_ok();
-            let source = is_mounted.then(|| Box::new(Source::open(&image, &files).unwrap()));
+            let source = is_mounted.then(|| Box::new(BlockSender::open(&image, &files).unwrap()));
             SnapshotInput { image, files, sums: vec![], source }
         };
-        let disk = Reserve { dir: self.dir.path().into(), bytes: 0 };
+        let disk = DiskReserve { dir: self.dir.path().into(), bytes: 0 };
         Snapshotter::open((0..self.count).map(input).collect(), &disk).unwrap()
     }
 
     /// Restores a snapshot and returns the contents of the file `data` in each volume.
     fn restore(&self, mut stream: &[u8]) -> Vec<Vec<u8>> {
-        let open = |index| Target::open(&self.path("copy", index), self.size_bytes).unwrap();
-        let mut targets: Vec<Target> = (0..self.count).map(open).collect();
+        let open = |index| BlockReceiver::open(&self.path("copy", index), self.size_bytes).unwrap();
+        let mut targets: Vec<BlockReceiver> = (0..self.count).map(open).collect();
         read_snapshot(&mut stream, self.count, |index, round| Ok(targets[index].apply(round).map(drop)?))
             .unwrap();
         assert!(stream.is_empty());
-        let read = |(index, mut target): (usize, Target)| {
+        let read = |(index, mut target): (usize, BlockReceiver)| {
             target.finish().unwrap();
             let (copy, dir) = (self.path("copy", index), self.path("restored", index));
             fs::create_dir_all(&dir).unwrap();
@@ -86,7 +86,7 @@ impl<F: FnMut()> Write for SlowReader<F> {
 }
 
 #[test]
-fn all_volumes_of_a_snapshot_are_of_one_moment() {
+fn snapshot_is_consistent_across_volumes() {
     let group = Group::new(2, 16 << 20);
     let (is_done, count) = (AtomicBool::new(false), AtomicU64::new(0));
     let streams = std::thread::scope(|scope| {
@@ -121,7 +121,7 @@ fn all_volumes_of_a_snapshot_are_of_one_moment() {
 }
 
 #[test]
-fn a_slow_reader_gets_a_bounded_snapshot_and_never_blocks_the_task() {
+fn slow_reader_gets_bounded_snapshot_without_blocking_task() {
     const DATA_BYTES: usize = SPOOL_MEMORY_BYTES + (4 << 20);
     let group = Group::new(1, 64 << 20);
     let file = File::create(group.path("files", 0).join("data")).unwrap();
@@ -143,7 +143,7 @@ fn a_slow_reader_gets_a_bounded_snapshot_and_never_blocks_the_task() {
 }
 
 #[test]
-fn an_unmounted_volume_that_is_used_meanwhile_fails_the_snapshot() {
+fn mounting_idle_volume_fails_snapshot() {
     let group = Group::new(1, 16 << 20);
     volume::unmount(&group.path("files", 0)).unwrap();
     let mut snapshotter = group.snapshotter();

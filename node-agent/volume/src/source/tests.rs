@@ -9,33 +9,33 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Target, create, freeze, mount, thaw, unmount};
+use crate::{BlockReceiver, create, freeze, mount, thaw, unmount};
 
 const MIB: u64 = 1 << 20;
 
 /// A transfer of a mounted volume with one 16 MiB file, after its first round.
-struct Copying {
-    place: TempDir,
-    source: Source,
-    target: Target,
+struct Transfer {
+    temp_dir: TempDir,
+    source: BlockSender,
+    target: BlockReceiver,
     file: Option<File>,
     gaps: mpsc::Receiver<TrackingGap>,
 }
 
-impl Copying {
+impl Transfer {
     fn start(buffer_kib: u32) -> Self {
-        let place = tempfile::tempdir().unwrap();
-        let [image, copy, dir] = ["image", "copy", "dir"].map(|name| place.path().join(name));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [image, copy, dir] = ["image", "copy", "dir"].map(|name| temp_dir.path().join(name));
         create(&image, 64 * MIB).unwrap();
         fs::create_dir(&dir).unwrap();
         mount(&image, &dir).unwrap();
         fs::write(dir.join("file"), vec![1; 16 << 20]).unwrap();
         let file = File::options().write(true).open(dir.join("file")).ok();
-        let (tell, gaps) = mpsc::channel();
-        let source = Source::open_with_buffer(&image, &dir, buffer_kib).unwrap();
-        let source = source.on_gap(move |gap| tell.send(gap).unwrap());
-        let target = Target::open(&copy, 1 << 30).unwrap();
-        let mut copying = Self { place, source, target, file, gaps };
+        let (gap_tx, gaps) = mpsc::channel();
+        let source = BlockSender::open_with_buffer(&image, &dir, buffer_kib).unwrap();
+        let source = source.on_gap(move |gap| gap_tx.send(gap).unwrap());
+        let target = BlockReceiver::open(&copy, 1 << 30).unwrap();
+        let mut copying = Self { temp_dir, source, target, file, gaps };
         copying.source.pending().unwrap();
         let mut stream = Vec::new();
         copying.source.send_while(&mut stream, &|| true).unwrap();
@@ -68,16 +68,16 @@ impl Copying {
     fn finish(&mut self) -> (u64, Vec<TrackingGap>) {
         let frozen = freeze(&self.source.dir).unwrap();
         let mut stream = Vec::new();
-        let sent = self.source.send_rest(&mut stream, &frozen).unwrap();
+        let sent = self.source.send_final(&mut stream, &frozen).unwrap();
         self.target.apply(&stream[..]).unwrap();
         self.target.finish().unwrap();
-        let [image, copy] = ["image", "copy"].map(|name| fs::read(self.place.path().join(name)).unwrap());
+        let [image, copy] = ["image", "copy"].map(|name| fs::read(self.temp_dir.path().join(name)).unwrap());
         assert!(image == copy, "the copy differs");
         (sent.data_bytes, self.gaps.try_iter().collect())
     }
 }
 
-impl Drop for Copying {
+impl Drop for Transfer {
     fn drop(&mut self) {
         self.file = None;
         unmount(&self.source.dir).unwrap();
@@ -86,7 +86,7 @@ impl Drop for Copying {
 
 #[test]
 fn writes_discards_and_write_zeroes_match_the_counters() {
-    let mut copying = Copying::start(BUFFER_KIB);
+    let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     copying.overwrite(1000);
     copying.discard();
     // On a block device this is a write-zeroes request. The end of this volume is unused.
@@ -97,8 +97,8 @@ fn writes_discards_and_write_zeroes_match_the_counters() {
 }
 
 #[test]
-fn a_silently_dropped_write_is_found_at_the_freeze() {
-    let mut copying = Copying::start(BUFFER_KIB);
+fn lost_write_is_detected_at_freeze() {
+    let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     copying.source.tracker.without_recording(|| copying.overwrite(1));
     let (sent_bytes, gaps) = copying.finish();
     assert!(matches!(gaps[..], [gap] if gap.counted.written >= gap.tracked.written + 8), "{gaps:?}");
@@ -106,8 +106,8 @@ fn a_silently_dropped_write_is_found_at_the_freeze() {
 }
 
 #[test]
-fn a_silently_dropped_discard_is_found() {
-    let mut copying = Copying::start(BUFFER_KIB);
+fn lost_discard_is_detected() {
+    let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     copying.source.tracker.without_recording(|| copying.discard());
     let (_, gaps) = copying.finish();
     assert!(matches!(gaps[..], [gap] if gap.counted.discarded > gap.tracked.discarded), "{gaps:?}");
@@ -115,8 +115,8 @@ fn a_silently_dropped_discard_is_found() {
 
 /// The smallest ring buffer holds about 150 records.
 #[test]
-fn an_overrun_is_repaired_before_the_freeze() {
-    let mut copying = Copying::start(4);
+fn overrun_is_repaired_before_freeze() {
+    let mut copying = Transfer::start(4);
     copying.source.tracker.without_draining(|| copying.overwrite(1000));
     let pending = copying.source.pending().unwrap();
     assert!((1000 * 4096..8 * MIB).contains(&pending), "{pending} bytes are pending");
@@ -125,7 +125,7 @@ fn an_overrun_is_repaired_before_the_freeze() {
 }
 
 #[test]
-fn a_volume_that_is_thawed_during_the_last_round_is_an_error() {
+fn thaw_during_final_round_fails() {
     struct Thawing(PathBuf);
     impl Write for Thawing {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -136,8 +136,8 @@ fn a_volume_that_is_thawed_during_the_last_round_is_an_error() {
             Ok(())
         }
     }
-    let mut copying = Copying::start(BUFFER_KIB);
+    let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     let dir = copying.source.dir.clone();
-    let sent = copying.source.send_rest(&mut Thawing(dir.clone()), &freeze(&dir).unwrap());
-    assert!(matches!(sent, Err(SendError::Written { .. })), "{sent:?}");
+    let sent = copying.source.send_final(&mut Thawing(dir.clone()), &freeze(&dir).unwrap());
+    assert!(matches!(sent, Err(SendError::Modified { .. })), "{sent:?}");
 }

@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
-mod copies;
-mod life;
+mod lifecycle;
 mod measure;
-mod moving;
-mod place;
+mod migration;
+mod replication;
+mod test_dir;
 mod writer;

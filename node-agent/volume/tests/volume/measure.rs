@@ -7,22 +7,22 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_volume::{self as volume, SecondCopy, Source, Target};
+use container_volume::{self as volume, BlockReceiver, BlockSender, LocalReplica};
 
-use crate::place::Place;
+use crate::test_dir::TestDir;
 use crate::writer::Writer;
 
 fn timed<T>(what: &str, action: impl FnOnce() -> T) -> T {
-    let began = Instant::now();
+    let started = Instant::now();
     let result = action();
-    println!("{what}: {:.1} ms", began.elapsed().as_secs_f64() * 1000.0);
+    println!("{what}: {:.1} ms", started.elapsed().as_secs_f64() * 1000.0);
     result
 }
 
 #[test]
 #[ignore = "benchmark"]
-fn measure_life() {
-    let place = Place::new();
+fn measure_lifecycle() {
+    let place = TestDir::new();
     let (image, dir) = (place.path("image"), place.dir("volume"));
     for _ in 0..3 {
         let _ = fs::remove_file(&image);
@@ -35,8 +35,8 @@ fn measure_life() {
 
 #[test]
 #[ignore = "benchmark"]
-fn measure_moving() {
-    let place = Place::new();
+fn measure_migration() {
+    let place = TestDir::new();
     let (image, dir) = place.volume(4 << 30);
     let mut database = fs::File::create(dir.join("database")).unwrap();
     let mib = vec![7; 1 << 20];
@@ -46,8 +46,8 @@ fn measure_moving() {
     thread::sleep(Duration::from_secs(1));
 
     let (out, back) = UnixStream::pair().unwrap();
-    let mut target = Target::open(&place.path("copy"), 4 << 30).unwrap();
-    let mut source = timed("open the source", || Source::open(&image, &dir).unwrap());
+    let mut target = BlockReceiver::open(&place.path("copy"), 4 << 30).unwrap();
+    let mut source = timed("open the source", || BlockSender::open(&image, &dir).unwrap());
     let (mut input, mut answers) = (BufReader::with_capacity(1 << 20, back.try_clone().unwrap()), back);
     thread::scope(|scope| {
         scope.spawn(move || {
@@ -75,7 +75,7 @@ fn measure_moving() {
             timed("sync", || volume::sync(&dir).unwrap());
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
             let sent = timed("last blocks", || {
-                let sent = source.send_rest(&mut out_buffered, &frozen).unwrap();
+                let sent = source.send_final(&mut out_buffered, &frozen).unwrap();
                 wait();
                 sent
             });
@@ -91,26 +91,26 @@ fn measure_moving() {
 #[test]
 #[ignore = "benchmark"]
 fn measure_first_round() {
-    let place = Place::new();
+    let place = TestDir::new();
     let (image, dir) = place.volume(2 << 30);
     let mut file = fs::File::create(dir.join("file")).unwrap();
     let mib = vec![7; 1 << 20];
     (0..1024).for_each(|_| file.write_all(&mib).unwrap());
     volume::sync(&dir).unwrap();
-    let mut source = Source::open(&image, &dir).unwrap();
+    let mut source = BlockSender::open(&image, &dir).unwrap();
     timed("source, 1 GiB to nowhere", || source.send_while(&mut std::io::sink(), &|| true).unwrap());
-    let mut source = Source::open(&image, &dir).unwrap();
+    let mut source = BlockSender::open(&image, &dir).unwrap();
     let mut stream = Vec::with_capacity(1100 << 20);
     timed("source, 1 GiB to memory", || source.send_while(&mut stream, &|| true).unwrap());
-    let mut target = Target::open(&place.path("copy"), 2 << 30).unwrap();
+    let mut target = BlockReceiver::open(&place.path("copy"), 2 << 30).unwrap();
     timed("target, 1 GiB from memory", || target.apply(&stream[..]).unwrap());
 }
 
 /// Measures the overhead that write tracking adds to writes.
 #[test]
 #[ignore = "benchmark"]
-fn measure_listening() {
-    let place = Place::new();
+fn measure_tracking_overhead() {
+    let place = TestDir::new();
     let (image, dir) = place.volume(1 << 30);
     let file = fs::File::create(dir.join("file")).unwrap();
     let write = || {
@@ -121,7 +121,7 @@ fn measure_listening() {
     write();
     for _ in 0..3 {
         timed("50,000 requests", write);
-        let source = Source::open(&image, &dir).unwrap();
+        let source = BlockSender::open(&image, &dir).unwrap();
         timed("50,000 requests with tracking", write);
         drop(source);
     }
@@ -130,28 +130,28 @@ fn measure_listening() {
 /// Measures the replication of a busy 2 GiB database, with one restart of the sender.
 #[test]
 #[ignore = "benchmark"]
-fn measure_second_copy() {
-    let place = Place::new();
+fn measure_replication() {
+    let place = TestDir::new();
     let (image, dir) = place.volume(3 << 30);
     let mut database = fs::File::create(dir.join("database")).unwrap();
     (0..2048_u32).for_each(|at| database.write_all(&at.to_le_bytes().repeat(1 << 18)).unwrap());
     volume::sync(&dir).unwrap();
-    let mut copy = SecondCopy::open(&place.dir("copy"), 3 << 30).unwrap();
+    let mut copy = LocalReplica::open(&place.dir("copy"), 3 << 30).unwrap();
     let writer = Writer::start("database", &dir);
     for _ in 0..2 {
-        let mut source = Source::open(&image, &dir).unwrap();
-        let sums = timed("replica checksums", || copy.begin().unwrap());
-        timed("resync", || source.skip(&sums).unwrap());
+        let mut source = BlockSender::open(&image, &dir).unwrap();
+        let sums = timed("replica checksums", || copy.start_resync().unwrap());
+        timed("resync", || source.resync(&sums).unwrap());
         for _ in 0..3 {
             let mut round = Vec::new();
             source.pending().unwrap();
             let sent = timed("round", || source.send_while(&mut round, &|| true).unwrap());
-            timed("  received", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
+            timed("  received", || crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap());
             round.clear();
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
-            let rest = timed("last blocks", || source.send_rest(&mut round, &frozen).unwrap());
+            let rest = timed("last blocks", || source.send_final(&mut round, &frozen).unwrap());
             drop(frozen);
-            timed("  received", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
+            timed("  received", || crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap());
             println!("{} KiB, and {} KiB while frozen", sent.data_bytes >> 10, rest.data_bytes >> 10);
             thread::sleep(Duration::from_secs(2));
         }

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use container_volume::SecondCopy;
+use container_volume::LocalReplica;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 const DIRECTORY: &str = "VOLUME_WRITER_DIRECTORY";
@@ -31,7 +31,7 @@ impl Writer {
     }
 
     /// Whether the helper process has exited.
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.0.try_wait().unwrap().is_some()
     }
 
@@ -122,8 +122,8 @@ fn numbers() {
 #[test]
 #[ignore = "helper process for other tests"]
 fn taker() {
-    let mut copy = SecondCopy::open(&directory().join("copy"), 1 << 30).unwrap();
-    copy.begin().unwrap();
+    let mut copy = LocalReplica::open(&directory().join("copy"), 1 << 30).unwrap();
+    copy.start_resync().unwrap();
     let mut rounds = File::open(directory().join("rounds")).unwrap();
-    while crate::copies::take_alone(&mut copy, &mut rounds).is_ok() {}
+    while crate::replication::receive_and_commit(&mut copy, &mut rounds).is_ok() {}
 }

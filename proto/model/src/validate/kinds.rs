@@ -1,10 +1,10 @@
 //! Validates the settings that depend on a workload's type: jobs, schedules and disruption budgets.
 
-use super::{Findings, REPLICAS_MAX, Violation, check_duration};
+use super::{REPLICAS_MAX, Violation, Violations, check_duration};
 use crate::job::JobPolicy;
 use crate::schedule::{Schedule, ScheduleError};
 use crate::spec::{WorkloadKind, WorkloadSpec};
-use crate::update::Order;
+use crate::update::UpdateOrder;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -12,10 +12,14 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// One year as humantime defines it, so that it is formatted as `1year`.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
-pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
-    let (kind, ends) = (spec.kind, spec.kind.ends());
+pub(super) fn check_kind(found: &mut Violations, spec: &WorkloadSpec) {
+    let (kind, ends) = (spec.kind, spec.kind.is_job());
     found.check(spec.job.is_none() || ends, "spec.job", "is only allowed for `type: job` and `type: cron`");
-    found.check(spec.cron.is_none() || kind == WorkloadKind::Cron, "spec.cron", "is only allowed for `type: cron`");
+    found.check(
+        spec.cron.is_none() || kind == WorkloadKind::Cron,
+        "spec.cron",
+        "is only allowed for `type: cron`",
+    );
     found.check(
         spec.cron.is_some() || kind != WorkloadKind::Cron,
         "spec.cron",
@@ -38,10 +42,10 @@ pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
         "spec.replicas",
         "is not allowed for a daemon, which runs one task on each eligible node",
     );
-    check_interruptions(found, spec);
+    check_disruptions(found, spec);
 }
 
-fn check_job(found: &mut Findings, job: &JobPolicy, replicas: u32) {
+fn check_job(found: &mut Violations, job: &JobPolicy, replicas: u32) {
     for (field, number) in
         [("spec.job.completions", job.completions), ("spec.job.parallelism", job.parallelism)]
     {
@@ -65,8 +69,8 @@ fn check_job(found: &mut Findings, job: &JobPolicy, replicas: u32) {
     }
 }
 
-fn check_interruptions(found: &mut Findings, spec: &WorkloadSpec) {
-    let starts_first = spec.update.order == Order::StartFirst;
+fn check_disruptions(found: &mut Violations, spec: &WorkloadSpec) {
+    let starts_first = spec.update.order == UpdateOrder::StartFirst;
     found.check(
         !starts_first || spec.kind == WorkloadKind::Service,
         "spec.update.order",
@@ -78,7 +82,7 @@ fn check_interruptions(found: &mut Findings, spec: &WorkloadSpec) {
         "`startFirst` is not allowed with volumes, which the old task must release first: use `stopFirst`",
     );
     found.check(
-        spec.max_unavailable != Some(0) || starts_first || spec.kind.ends(),
+        spec.max_unavailable != Some(0) || starts_first || spec.kind.is_job(),
         "spec.disruptionBudget.maxUnavailable",
         "0 would prevent any task from being replaced: use 1, or `update: { order: startFirst }`",
     );
@@ -114,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_its_own_fields() {
+    fn fields_are_validated_per_workload_type() {
         let nightly = json!({"schedule": "0 3 * * *"});
         let volumes = json!({"containers": [{
             "name": "main", "image": "redis:7", "volumes": [{"name": "data", "mountPath": "/data"}],

@@ -1,7 +1,7 @@
 //! Validates placement rules and autoscaling. Rules that depend on the cluster's nodes cause warnings in the
 //! scheduler instead.
 
-use super::{Findings, REPLICAS_MAX, check_duration, is_label_key};
+use super::{REPLICAS_MAX, Violations, check_duration, is_label_key};
 use crate::placement::{Affinity, Autoscaling};
 use crate::selector::{Selector, contradiction};
 use crate::spec::{Template, WorkloadKind, WorkloadSpec};
@@ -12,7 +12,7 @@ const RULES_MAX: usize = 16;
 /// Maximum length of a selector, in bytes.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
-pub(super) fn check_placement(found: &mut Findings, name: &str, spec: &WorkloadSpec) {
+pub(super) fn check_placement(found: &mut Violations, name: &str, spec: &WorkloadSpec) {
     let template = &spec.template;
     check_affinity(found, name, &template.affinity);
     check_keys(found, template);
@@ -37,12 +37,16 @@ pub(super) fn check_placement(found: &mut Findings, name: &str, spec: &WorkloadS
         );
     }
     if let Some(autoscaling) = &spec.autoscaling {
-        found.check(spec.kind == WorkloadKind::Service, "spec.autoscaling", "is only allowed for `type: service`");
+        found.check(
+            spec.kind == WorkloadKind::Service,
+            "spec.autoscaling",
+            "is only allowed for `type: service`",
+        );
         check_autoscaling(found, autoscaling);
     }
 }
 
-fn check_affinity(found: &mut Findings, name: &str, affinity: &Affinity) {
+fn check_affinity(found: &mut Violations, name: &str, affinity: &Affinity) {
     for (i, rule) in affinity.nodes.iter().enumerate() {
         let field = format!("spec.template.affinity.nodes[{i}]");
         found.check(
@@ -59,7 +63,11 @@ fn check_affinity(found: &mut Findings, name: &str, affinity: &Affinity) {
     for partner in &affinity.with {
         let field = "spec.template.affinity.with";
         found.check(!affinity.away_from.contains(partner), field, format!("{partner} is also in `awayFrom`"));
-        found.check(partner.as_str() != name, field, format!("{partner} is this workload: list only other workloads"));
+        found.check(
+            partner.as_str() != name,
+            field,
+            format!("{partner} is this workload: list only other workloads"),
+        );
     }
 }
 
@@ -67,7 +75,7 @@ fn is_short(selector: &Selector) -> bool {
     selector.to_string().len() <= SELECTOR_BYTES_MAX
 }
 
-fn check_keys(found: &mut Findings, template: &Template) {
+fn check_keys(found: &mut Violations, template: &Template) {
     let keys: [(&str, Vec<&String>); 3] = [
         ("topologySpread", template.topology_spread.iter().map(|spread| &spread.key).collect()),
         ("tolerations", template.tolerations.iter().collect()),
@@ -95,7 +103,7 @@ fn check_keys(found: &mut Findings, template: &Template) {
     }
 }
 
-fn check_autoscaling(found: &mut Findings, autoscaling: &Autoscaling) {
+fn check_autoscaling(found: &mut Violations, autoscaling: &Autoscaling) {
     let Autoscaling { min_replicas, max_replicas, target_cpu, scale_down_delay } = *autoscaling;
     let field = |name: &str| format!("spec.autoscaling.{name}");
     found.check(
@@ -141,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused_by_field() {
+    fn contradictory_rules_are_rejected() {
         for (template, expected) in [
             (json!({"affinity": {"with": ["db"], "awayFrom": ["db"]}}), "affinity.with: db is also in"),
             (json!({"affinity": {"with": ["web"]}}), "affinity.with: web is this workload"),

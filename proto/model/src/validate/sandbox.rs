@@ -1,6 +1,6 @@
 //! Validates a container's limits, tmpfs mounts and security context.
 
-use super::{Findings, MEMORY_MAX, mount_path_problem};
+use super::{MEMORY_MAX, Violations, mount_path_problem};
 use crate::resources::MemoryBytes;
 use crate::sandbox::SecurityContext;
 use crate::spec::Container;
@@ -18,11 +18,11 @@ const TMPFS_MAX: usize = 32;
 const TMPFS_BYTES_MIN: u64 = 4096;
 
 /// The capabilities that a container may have (docs/security.md).
-const ALLOWED: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
+const ALLOWED_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
     NET_BIND_SERVICE NET_BROADCAST NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT SYS_NICE SYS_PTRACE SYS_RESOURCE";
 
 /// The capabilities that no container may have, each with the reason.
-const REFUSED: [(&str, &str); 4] = [
+const FORBIDDEN_CAPABILITIES: [(&str, &str); 4] = [
     ("ALL", "it includes NET_ADMIN and SYS_ADMIN; list only the capabilities that the application needs"),
     (
         "NET_ADMIN",
@@ -40,7 +40,7 @@ const REFUSED: [(&str, &str); 4] = [
     ),
 ];
 
-pub(super) fn check_sandbox(found: &mut Findings, path: &str, container: &Container) {
+pub(super) fn check_sandbox(found: &mut Violations, path: &str, container: &Container) {
     if let Some(count) = container.ulimits.nofile {
         let problem = format!("{count} is out of range: use {} to {}", OPEN_FILES.start(), OPEN_FILES.end());
         found.check(OPEN_FILES.contains(&count), format!("{path}.ulimits.nofile"), problem);
@@ -51,7 +51,7 @@ pub(super) fn check_sandbox(found: &mut Findings, path: &str, container: &Contai
     check_capabilities(found, path, &container.security_context);
 }
 
-fn check_io(found: &mut Findings, path: &str, container: &Container) {
+fn check_io(found: &mut Violations, path: &str, container: &Container) {
     let io = container.io_limits;
     for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
         let problem = format!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
@@ -69,14 +69,14 @@ fn check_io(found: &mut Findings, path: &str, container: &Container) {
     );
 }
 
-fn check_size(found: &mut Findings, field: String, size: Option<MemoryBytes>) {
+fn check_size(found: &mut Violations, field: String, size: Option<MemoryBytes>) {
     if let Some(size) = size {
         let fits = (TMPFS_BYTES_MIN..=MEMORY_MAX).contains(&size.0);
         found.check(fits, field, format!("{size} is out of range: use 4Ki to 64Ti"));
     }
 }
 
-fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
+fn check_tmpfs(found: &mut Violations, path: &str, container: &Container) {
     found.check(
         container.tmpfs.len() <= TMPFS_MAX,
         format!("{path}.tmpfs"),
@@ -100,23 +100,29 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
     }
 }
 
-fn check_capabilities(found: &mut Findings, path: &str, security: &SecurityContext) {
-    let refusal = |name: &str| REFUSED.iter().find(|(names, _)| lists(names, name)).map(|(_, why)| why);
+fn check_capabilities(found: &mut Violations, path: &str, security: &SecurityContext) {
+    let refusal = |name: &str| {
+        FORBIDDEN_CAPABILITIES.iter().find(|(names, _)| contains_capability(names, name)).map(|(_, why)| why)
+    };
     let unknown =
         |name: &str| format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW");
     for (i, name) in security.capabilities.add.iter().enumerate() {
-        let problem =
-            refusal(name).map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
-        found.check(lists(ALLOWED, name), format!("{path}.securityContext.capabilities.add[{i}]"), problem);
+        let problem = refusal(name)
+            .map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
+        found.check(
+            contains_capability(ALLOWED_CAPABILITIES, name),
+            format!("{path}.securityContext.capabilities.add[{i}]"),
+            problem,
+        );
     }
     for (i, name) in security.capabilities.drop.iter().enumerate() {
-        let is_known = lists(ALLOWED, name) || refusal(name).is_some();
+        let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
         found.check(is_known, format!("{path}.securityContext.capabilities.drop[{i}]"), unknown(name));
     }
 }
 
 /// Whether a space-separated list contains a capability. Accepts `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
-fn lists(names: &str, name: &str) -> bool {
+fn contains_capability(names: &str, name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     let short = name.strip_prefix("CAP_").filter(|short| *short != "ALL").unwrap_or(&name);
     names.split(' ').any(|listed| listed == short)
@@ -128,13 +134,16 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_can_not_work_is_refused_by_name() {
+    fn invalid_sandbox_settings_are_rejected() {
         let add = |name| json!({"securityContext": {"capabilities": {"add": [name]}}});
         let tmpfs = |one, other| json!({"tmpfs": [{"mountPath": one}, {"mountPath": other}]});
         for (mut container, expected) in [
             (add("cap_net_raw"), ""),
             (add("NET_ADMIN"), ".securityContext.capabilities.add[0]: capability NET_ADMIN is not allowed"),
-            (add("cap_sys_admin"), ".securityContext.capabilities.add[0]: capability cap_sys_admin is not allowed"),
+            (
+                add("cap_sys_admin"),
+                ".securityContext.capabilities.add[0]: capability cap_sys_admin is not allowed",
+            ),
             (add("ALL"), ".securityContext.capabilities.add[0]: capability ALL is not allowed"),
             (add(""), ".securityContext.capabilities.add[0]: unknown capability \"\""),
             (
@@ -153,10 +162,10 @@ mod tests {
         ] {
             container["name"] = "main".into();
             container["image"] = "redis:7".into();
-            let mut found = Findings::default();
+            let mut found = Violations::default();
             check_sandbox(&mut found, "", &serde_json::from_value(container).unwrap());
-            let said: String = found.0.iter().map(ToString::to_string).collect();
-            assert!(said.starts_with(expected) && said.is_empty() == expected.is_empty(), "{said}");
+            let message: String = found.0.iter().map(ToString::to_string).collect();
+            assert!(message.starts_with(expected) && message.is_empty() == expected.is_empty(), "{message}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Validates secrets, and containers' references to them. Error messages never contain a secret value.
 
-use super::{Findings, Violation, is_label_byte, is_within, mount_path_problem};
+use super::{Violation, Violations, is_label_byte, mount_path_problem, paths_overlap};
 use crate::ids::is_label;
-use crate::secret::{Entries, Kind, SecretId, Source};
+use crate::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use crate::spec::Container;
 use std::path::Path;
 
@@ -14,20 +14,25 @@ const KEYS_MAX: usize = 256;
 const FILES_MAX: usize = 64;
 
 const NAME_RULE: &str = "name must be 1 to 63 characters of a-z, 0-9 and '-'";
-const KEY_RULE: &str = "keys must be valid file names: 1 to 253 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
+const KEY_RULE: &str =
+    "keys must be valid file names: 1 to 253 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
 
 /// Validates a secret. Returns no violations if it may be stored.
-pub fn secret_violations(id: &SecretId, entries: &Entries) -> Vec<Violation> {
-    let mut found = Findings::default();
+pub fn secret_violations(id: &SecretId, entries: &SecretEntries) -> Vec<Violation> {
+    let mut found = Violations::default();
     let name = &id.name;
     match id.kind {
-        Kind::Secret | Kind::Config => {
+        SecretKind::Secret | SecretKind::Config => {
             found.check(is_label(name), "metadata.name", format!("{name:?}: {NAME_RULE}"));
             found.check(!entries.is_empty(), "data", "must have at least one key");
         }
-        Kind::Registry => {
+        SecretKind::Registry => {
             let is_host = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
-            found.check(is_host, "metadata.name", format!("invalid registry {name:?}: expected HOST or HOST:PORT"));
+            found.check(
+                is_host,
+                "metadata.name",
+                format!("invalid registry {name:?}: expected HOST or HOST:PORT"),
+            );
         }
     }
     // An invalid key is often a misplaced secret value, so the message doesn't echo it.
@@ -40,12 +45,16 @@ pub fn secret_violations(id: &SecretId, entries: &Entries) -> Vec<Violation> {
     found.0
 }
 
-pub(super) fn check_sources(found: &mut Findings, path: &str, container: &Container) {
+pub(super) fn check_sources(found: &mut Violations, path: &str, container: &Container) {
     for (i, variable) in container.env.iter().enumerate() {
         let Some(source) = &variable.source else { continue };
         let field = format!("{path}.env[{i}].{}", source.id.kind);
         check_source(found, &field, source);
-        found.check(source.key.is_some(), &field, "must be NAME/KEY, because a variable holds a single value");
+        found.check(
+            source.key.is_some(),
+            &field,
+            "must be NAME/KEY, because a variable holds a single value",
+        );
         found.check(variable.value.is_empty(), &field, "cannot be combined with `value`: remove one of them");
     }
     let problem = format!("has more than {FILES_MAX} entries: mount several keys as one directory");
@@ -53,29 +62,33 @@ pub(super) fn check_sources(found: &mut Findings, path: &str, container: &Contai
     for (i, file) in container.files.iter().enumerate().take(FILES_MAX) {
         let field = format!("{path}.files[{i}]");
         check_source(found, &format!("{field}.{}", file.source.id.kind), &file.source);
-        if let Some(problem) = mount_path_problem(&file.path).or_else(|| clash(container, i)) {
+        if let Some(problem) = mount_path_problem(&file.path).or_else(|| mount_conflict(container, i)) {
             found.check(false, format!("{field}.path"), problem);
         }
         found.check(file.mode <= 0o777, format!("{field}.mode"), "must be between \"0000\" and \"0777\"");
-        found.check(file.uid.max(file.gid) <= 65_535, format!("{field}.owner"), "UID and GID must be between 0 and 65535");
+        found.check(
+            file.uid.max(file.gid) <= 65_535,
+            format!("{field}.owner"),
+            "UID and GID must be between 0 and 65535",
+        );
     }
 }
 
 /// Returns an error message if the path of a secret file conflicts with another mount. A file may be inside a
 /// volume, but must not hide one.
-fn clash(container: &Container, index: usize) -> Option<String> {
+fn mount_conflict(container: &Container, index: usize) -> Option<String> {
     let path = &container.files[index].path;
     let mut before = container.files[..index].iter().map(|file| &file.path);
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let hosts = container.host_paths.iter().map(|host| &host.mount_path);
     let mut mounts = volumes.chain(hosts).chain(container.tmpfs.iter().map(|tmpfs| &tmpfs.mount_path));
-    let other = before.find(|other| is_within(other, path));
+    let other = before.find(|other| paths_overlap(other, path));
     let other = other.or_else(|| mounts.find(|mount| Path::new(mount).starts_with(path)))?;
     Some(format!("{path:?} and {other:?} would hide each other: choose another path"))
 }
 
-fn check_source(found: &mut Findings, field: &str, source: &Source) {
-    found.check(source.id.kind != Kind::Registry, field, "containers cannot use registry credentials");
+fn check_source(found: &mut Violations, field: &str, source: &SecretRef) {
+    found.check(source.id.kind != SecretKind::Registry, field, "containers cannot use registry credentials");
     found.check(is_label(&source.id.name), field, format!("{:?}: {NAME_RULE}", source.id.name));
     found.check(source.key.as_deref().is_none_or(is_key), field, KEY_RULE);
 }

@@ -1,38 +1,44 @@
 //! The only place where a migration becomes `Aborted`. For the other outcome, commit, see [`super::report`].
 
 use super::volumes;
-use crate::moves;
+use crate::migration_group;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
 
 /// Aborts a migration and its group unless they are already committed or aborted, and returns whether it did.
 /// The source nodes keep ownership of the tasks.
 pub(super) fn abort_undecided(state: &mut State, id: MigrationId, failure: &str) -> bool {
-    let members = moves::of(state, id).unwrap_or_default();
+    let members = migration_group::members_of(state, id).unwrap_or_default();
     // A group aborts atomically, just as it commits.
     if members.is_empty() || !members.iter().all(Migration::is_undecided) {
         return false;
     }
     for member in members {
-        let failure = if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
+        let failure =
+            if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
         abort_one(state, member, failure);
     }
     true
 }
 
 fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
-    let had_begun = migration.phase != MigrationPhase::Requested;
+    let had_started = migration.phase != MigrationPhase::Requested;
     if !migration.advance(MigrationPhase::Aborted, state.clock_ms()) {
         return;
     }
     let (id, task) = (migration.id, migration.task.clone());
     let reason = failure.lines().next().unwrap_or_default();
     let stays = format!("{task} stays on {}: {reason}", migration.source);
-    state.event(Level::Warning, format!("task/{task}"), "NotMoved", format!("{id} was aborted: {reason}"));
+    state.event(
+        EventLevel::Warning,
+        format!("task/{task}"),
+        "MigrationAborted",
+        format!("{id} was aborted: {reason}"),
+    );
     migration.failure = Some(failure);
-    if had_begun {
+    if had_started {
         volumes::abort(state, &migration);
     }
     // Write the migration first: its reservation is looked up through the task's revision.
@@ -40,9 +46,9 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     let now_ms = state.clock_ms();
     state.edit_task(&task, |task| {
         task.migration = None;
-        task.migration_record.note_failure(now_ms);
+        task.migration_history.record_failure(now_ms);
     });
-    state.event(Level::Warning, format!("migration/{id}"), "Aborted", stays);
+    state.event(EventLevel::Warning, format!("migration/{id}"), "Aborted", stays);
 }
 
 /// Aborts the task's undecided migration, if any.

@@ -1,14 +1,14 @@
 //! Balancer configuration and preemption.
 
-use super::{overtaken, tasks};
+use super::{stale, tasks};
 use crate::command::Preemption;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::validate::Violation;
-use dray_model::{Desired, TaskId};
+use dray_model::{DesiredState, TaskId};
 
 pub(super) fn configure(
     state: &mut State,
@@ -30,7 +30,7 @@ pub(super) fn configure(
     if new != *old {
         let quiet = new.quiet_hours.as_ref().map_or("none".into(), ToString::to_string);
         let message = format!("mode: {}, eagerness: {}, quiet hours: {quiet}", new.mode, new.eagerness);
-        state.event(Level::Info, "cluster/balancer".into(), "Configured", message);
+        state.event(EventLevel::Info, "cluster/balancer".into(), "Configured", message);
         state.set_balancer(new);
     }
     Ok(Reply::Done)
@@ -40,14 +40,15 @@ pub(super) fn configure(
 pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Reply, Refusal> {
     let Preemption { pending, node, victims } = preemption;
     let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
-    let gives_way = |id: &TaskId| {
+    let is_preemptible = |id: &TaskId| {
         let runs = state.task(id).is_some_and(|task| {
-            task.desired == Desired::Run && task.node.as_ref() == Some(node) && !has_stopped(task)
+            task.desired == DesiredState::Run && task.node.as_ref() == Some(node) && !has_stopped(task)
         });
         runs && priority(id) < priority(pending)
     };
-    if !(state.task(pending).is_some_and(|task| state.is_waiting(task)) && victims.iter().all(gives_way)) {
-        return Err(overtaken(format!("{pending} needs capacity on {node}")));
+    if !(state.task(pending).is_some_and(|task| state.is_waiting(task)) && victims.iter().all(is_preemptible))
+    {
+        return Err(stale(format!("{pending} needs capacity on {node}")));
     }
     let mode = state.balancer().mode;
     let why = match mode.migrates() {
@@ -56,7 +57,7 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Repl
     };
     for victim in victims {
         let message = format!("preempted by higher-priority task {pending} on {node}; {why}");
-        state.event(Level::Warning, format!("task/{victim}"), "Preempted", message);
+        state.event(EventLevel::Warning, format!("task/{victim}"), "Preempted", message);
         tasks::stop(state, victim)?;
     }
     state.edit_task(pending, |task| task.nominated_node = Some(node.clone()));

@@ -4,72 +4,74 @@
 //! reboot fails the checkpoint in the same log entry, and migrations are refused.
 
 use super::{tasks, workloads};
-use crate::checkpoints::{after_boot, chain, restorable, surplus};
+use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
 use crate::outcome::Reply;
 use crate::place::checkpointing::check;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::assignment::{CheckpointNews, CheckpointReport};
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin, Subject};
-use dray_model::event::Level;
+use dray_model::assignment::{CheckpointEvent, CheckpointReport};
+use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
+use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
-use dray_model::migration::{Engine, Terms};
+use dray_model::migration::{MigrationParams, TrackingEngine};
 use dray_model::node::Capabilities;
 use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadKind, WorkloadSpec};
-use dray_model::{Checkpoint, CheckpointPhase, Desired, Node, Task, image};
+use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task, image};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of failed checkpoints kept per workload for diagnosis, in addition to each task's latest periodic
 /// attempt.
-const FAILED_KEPT: usize = 20;
+const FAILED_CHECKPOINTS_KEPT: usize = 20;
 
 /// Parameters of a checkpoint to take.
-pub(super) struct Wanted<'a> {
+pub(super) struct CheckpointRequest<'a> {
     pub(super) task: &'a TaskId,
     pub(super) name: Option<&'a CheckpointName>,
     pub(super) leave_running: bool,
     pub(super) base: Option<&'a CheckpointName>,
-    pub(super) origin: Origin,
+    pub(super) origin: CheckpointOrigin,
 }
 
 /// Records a new checkpoint, which makes the task's node take it.
-pub(super) fn create(state: &mut State, wanted: &Wanted<'_>) -> Result<Reply, Refusal> {
-    let begin = check(state, wanted.task, wanted.base)?;
-    let name = match wanted.name {
-        Some(name) => free(state, name)?,
-        None => name_for(state, wanted.task),
+pub(super) fn create(state: &mut State, request: &CheckpointRequest<'_>) -> Result<Reply, Refusal> {
+    let begin = check(state, request.task, request.base)?;
+    let name = match request.name {
+        Some(name) => check_name_unused(state, name)?,
+        None => generate_name(state, request.task),
     };
-    let unknown = || Refusal::UnknownTask { task: wanted.task.clone() };
-    let task = state.task(wanted.task).cloned().ok_or_else(unknown)?;
-    let subject = subject(state, &task, wanted.base).ok_or_else(unknown)?;
-    let (now_ms, terms) = (state.clock_ms(), begin.terms);
-    let forced = terms.on_timeout == OnTimeout::Force;
+    let unknown = || Refusal::UnknownTask { task: request.task.clone() };
+    let task = state.task(request.task).cloned().ok_or_else(unknown)?;
+    let subject = subject(state, &task, request.base).ok_or_else(unknown)?;
+    let (now_ms, params) = (state.clock_ms(), begin.params);
+    let forced = params.on_timeout == OnTimeout::Force;
     let message = format!("{} on {}", task.id, begin.node);
     state.put_checkpoint(Checkpoint {
         name: name.clone(),
         subject,
         phase: CheckpointPhase::Taking,
         failure: None,
-        reason: wanted.origin,
+        reason: request.origin,
         node: begin.node,
         epoch: task.epoch,
-        leave_running: wanted.leave_running,
-        terms,
-        deadline_ms: now_ms.saturating_add(terms.timeout_ms).saturating_add(terms.frozen_ms(forced)),
+        leave_running: request.leave_running,
+        params,
+        deadline_ms: now_ms
+            .saturating_add(params.timeout_ms)
+            .saturating_add(params.freeze_timeout_ms(forced)),
         created_ms: now_ms,
         file: None,
-        figures: CheckpointFigures::default(),
+        stats: CheckpointStats::default(),
         needs: None,
         holders: BTreeSet::new(),
         deleted: false,
     });
-    note(state, Level::Info, &name, "Taking", message);
+    record_event(state, EventLevel::Info, &name, "Taking", message);
     Ok(Reply::Checkpoint { name })
 }
 
 /// Returns the name unless a checkpoint already has it.
-fn free(state: &State, name: &CheckpointName) -> Result<CheckpointName, Refusal> {
+fn check_name_unused(state: &State, name: &CheckpointName) -> Result<CheckpointName, Refusal> {
     match state.checkpoint(name) {
         None => Ok(name.clone()),
         Some(_) => Err(Refusal::CheckpointExists { name: name.clone() }),
@@ -77,7 +79,7 @@ fn free(state: &State, name: &CheckpointName) -> Result<CheckpointName, Refusal>
 }
 
 /// Generates an unused checkpoint name from the task id and the log index.
-fn name_for(state: &State, task: &TaskId) -> CheckpointName {
+fn generate_name(state: &State, task: &TaskId) -> CheckpointName {
     let mut number = state.applied();
     loop {
         let end = format!("-{number}");
@@ -94,11 +96,11 @@ fn name_for(state: &State, task: &TaskId) -> CheckpointName {
 }
 
 /// Captures the task's current identity and spec for the checkpoint record.
-fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<Subject> {
+fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<CheckpointSubject> {
     let workload = state.workload(&task.id.workload)?;
     let template = Template::clone(state.template(&task.id.workload, task.revision)?);
     let image = state.image(&template.container().image);
-    Some(Subject {
+    Some(CheckpointSubject {
         task: task.id.clone(),
         labels: workload.labels.clone(),
         image_digest: image.map(|image| image.digest.clone()),
@@ -110,68 +112,80 @@ fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<
 }
 
 /// Applies a node's report about one checkpoint.
-pub(super) fn news(state: &mut State, node: &NodeName, report: &CheckpointReport) {
+pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &CheckpointReport) {
     let Some(checkpoint) = state.checkpoint(&report.checkpoint).cloned() else { return };
     let awaited = checkpoint.phase == CheckpointPhase::Taking && checkpoint.node == *node;
-    match &report.news {
-        CheckpointNews::Taken { file, figures } if awaited => taken(state, checkpoint, file, *figures),
-        CheckpointNews::Failed { failure } if awaited => {
+    match &report.event {
+        CheckpointEvent::Taken { file, stats } if awaited => complete(state, checkpoint, file, *stats),
+        CheckpointEvent::Failed { failure } if awaited => {
             fail(state, checkpoint, &format!("{node}: {failure}"));
         }
         // The checkpoint was decided in the meantime. The node learns the outcome from its assignment.
-        CheckpointNews::Taken { .. } | CheckpointNews::Failed { .. } => {}
-        CheckpointNews::Held { digest } => held(state, checkpoint, node, digest),
-        CheckpointNews::Dropped => dropped(state, checkpoint, node),
+        CheckpointEvent::Taken { .. } | CheckpointEvent::Failed { .. } => {}
+        CheckpointEvent::Held { digest } => add_holder(state, checkpoint, node, digest),
+        CheckpointEvent::Dropped => remove_holder(state, checkpoint, node),
     }
 }
 
 /// Marks a checkpoint `Ready`. Without `leave_running`, the same entry stops the task, so it never runs past
 /// the checkpointed state.
-fn taken(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, figures: CheckpointFigures) {
+fn complete(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, stats: CheckpointStats) {
     let (name, task) = (checkpoint.name.clone(), checkpoint.subject.task.clone());
     let (node, leave_running) = (checkpoint.node.clone(), checkpoint.leave_running);
     state.put_checkpoint(Checkpoint {
         phase: CheckpointPhase::Ready,
         file: Some(file.clone()),
-        figures,
+        stats,
         holders: BTreeSet::from([node.clone()]),
         ..checkpoint
     });
-    note(state, Level::Info, &name, "Ready", format!("{task} on {node}, {} bytes", file.size_bytes));
+    record_event(
+        state,
+        EventLevel::Info,
+        &name,
+        "Ready",
+        format!("{task} on {node}, {} bytes", file.size_bytes),
+    );
     if !leave_running {
         state.edit_task(&task, |task| {
-            task.desired = Desired::Stop;
+            task.desired = DesiredState::Stop;
             task.suspended = Some(name.clone());
         });
         let message = format!("stopped by checkpoint {name}");
-        state.event(Level::Info, format!("task/{task}"), "Suspended", message);
+        state.event(EventLevel::Info, format!("task/{task}"), "Suspended", message);
     }
 }
 
 /// Records that a node holds a checkpoint's file. The node doesn't count as a holder if the digest differs,
 /// or if the checkpoint isn't `Ready` and so has no digest.
-fn held(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName, digest: &str) {
+fn add_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName, digest: &str) {
     if checkpoint.file.as_ref().is_none_or(|file| file.digest != digest) {
-        dropped(state, checkpoint, node);
+        remove_holder(state, checkpoint, node);
     } else if checkpoint.holders.insert(node.clone()) {
         state.put_checkpoint(checkpoint);
     }
 }
 
-fn dropped(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName) {
+fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName) {
     if !checkpoint.holders.remove(node) {
         return;
     }
     let (name, nobody) = (checkpoint.name.clone(), checkpoint.holders.is_empty());
     state.put_checkpoint(checkpoint);
     if nobody {
-        note(state, Level::Warning, &name, "FileLost", format!("the last copy of the checkpoint file, on {node}, is gone"));
+        record_event(
+            state,
+            EventLevel::Warning,
+            &name,
+            "FileLost",
+            format!("the last copy of the checkpoint file, on {node}, is gone"),
+        );
     }
 }
 
 /// Releases checkpoint files from the nodes that no longer need to hold them.
 pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
-    for (name, holders) in surplus(state) {
+    for (name, holders) in over_replicated(state) {
         if let Some(checkpoint) = state.checkpoint(&name).cloned() {
             state.put_checkpoint(Checkpoint { holders, ..checkpoint });
         }
@@ -180,20 +194,20 @@ pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
 }
 
 /// Whether a checkpoint report only repeats what the state already records.
-pub(super) fn is_known(state: &State, node: &NodeName, report: &CheckpointReport) -> bool {
-    let CheckpointNews::Held { digest } = &report.news else { return false };
+pub(super) fn is_redundant(state: &State, node: &NodeName, report: &CheckpointReport) -> bool {
+    let CheckpointEvent::Held { digest } = &report.event else { return false };
     let checkpoint = state.checkpoint(&report.checkpoint).filter(|c| c.holders.contains(node));
     checkpoint.and_then(|c| c.file.as_ref()).is_some_and(|file| file.digest == *digest)
 }
 
 /// Given a node's complete list of checkpoint files, removes the node as holder of all other checkpoints.
-pub(super) fn forget_unnamed(state: &mut State, node: &NodeName, named: &[CheckpointReport]) {
-    let gone: Vec<Checkpoint> = unnamed(state, node, named).cloned().collect();
-    gone.into_iter().for_each(|checkpoint| dropped(state, checkpoint, node));
+pub(super) fn forget_unreported(state: &mut State, node: &NodeName, reported: &[CheckpointReport]) {
+    let gone: Vec<Checkpoint> = unreported(state, node, reported).cloned().collect();
+    gone.into_iter().for_each(|checkpoint| remove_holder(state, checkpoint, node));
 }
 
 /// The checkpoints that the state lists as held by a node, but that the node didn't report.
-pub(super) fn unnamed<'a>(
+pub(super) fn unreported<'a>(
     state: &'a State,
     node: &'a NodeName,
     named: &'a [CheckpointReport],
@@ -208,10 +222,10 @@ pub(super) fn forget_holder(state: &mut State, node: &Node) {
     let taken = state.checkpoints().values().filter(|c| c.node == node.name && c.needs.is_none());
     for checkpoint in taken.cloned().collect::<Vec<_>>() {
         // Copy the node's capabilities, which can't be looked up once the node is gone.
-        let needs = Some(Box::new(node.about.capabilities.clone()));
+        let needs = Some(Box::new(node.info.capabilities.clone()));
         state.put_checkpoint(Checkpoint { needs, ..checkpoint });
     }
-    forget_unnamed(state, &node.name, &[]);
+    forget_unreported(state, &node.name, &[]);
 }
 
 /// The only place where a checkpoint becomes `Failed`. Also prunes the workload's oldest failed checkpoints.
@@ -224,13 +238,13 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
         failure: Some(failure.to_owned()),
         ..checkpoint
     });
-    note(state, Level::Warning, &name, "Failed", message);
+    record_event(state, EventLevel::Warning, &name, "Failed", message);
     let attempts = last_attempts(state, &workload);
     let mut failed = failed(state, &workload);
     failed.retain(|name| !attempts.contains(name));
-    let surplus = failed.len().saturating_sub(FAILED_KEPT);
+    let surplus = failed.len().saturating_sub(FAILED_CHECKPOINTS_KEPT);
     failed.iter().take(surplus).for_each(|name| state.remove_checkpoint(name));
-    tidy(state);
+    collect_garbage(state);
 }
 
 /// A workload's failed checkpoints, oldest first.
@@ -247,7 +261,7 @@ fn failed(state: &State, workload: &WorkloadName) -> Vec<CheckpointName> {
 /// to it.
 fn last_attempts(state: &State, workload: &WorkloadName) -> BTreeSet<CheckpointName> {
     let made = state.checkpoints().values();
-    let made = made.filter(|c| c.reason == Origin::Policy && c.subject.task.workload == *workload);
+    let made = made.filter(|c| c.reason == CheckpointOrigin::Policy && c.subject.task.workload == *workload);
     let mut last: BTreeMap<&TaskId, (u64, &CheckpointName)> = BTreeMap::new();
     for checkpoint in made {
         let this = (checkpoint.created_ms, &checkpoint.name);
@@ -276,10 +290,10 @@ pub(super) fn fail_of_task(state: &mut State, task: &TaskId, failure: &str) {
 }
 
 /// Fails a checkpoint that the planner found past its deadline.
-pub(super) fn give_up(state: &mut State, name: &CheckpointName, failure: &str) -> Result<Reply, Refusal> {
+pub(super) fn time_out(state: &mut State, name: &CheckpointName, failure: &str) -> Result<Reply, Refusal> {
     let checkpoint = existing(state, name)?;
     if checkpoint.phase != CheckpointPhase::Taking {
-        return Err(Refusal::Overtaken { what: format!("checkpoint {name} is in progress") });
+        return Err(Refusal::Stale { what: format!("checkpoint {name} is in progress") });
     }
     fail(state, checkpoint, failure);
     Ok(Reply::Done)
@@ -294,13 +308,13 @@ pub(super) fn delete(state: &mut State, name: &CheckpointName) -> Result<Reply, 
     }
     let message = format!("deleted checkpoint of task {}", checkpoint.subject.task);
     state.put_checkpoint(Checkpoint { deleted: true, ..checkpoint });
-    tidy(state);
-    note(state, Level::Info, name, "Deleted", message);
+    collect_garbage(state);
+    record_event(state, EventLevel::Info, name, "Deleted", message);
     Ok(Reply::Done)
 }
 
 /// Removes the records of deleted checkpoints, except those that a live checkpoint depends on.
-fn tidy(state: &mut State) {
+fn collect_garbage(state: &mut State) {
     let wanted = state.checkpoints().values().filter(|c| !c.deleted && c.phase != CheckpointPhase::Failed);
     let mut bases = BTreeSet::new();
     for checkpoint in wanted {
@@ -313,10 +327,10 @@ fn tidy(state: &mut State) {
 }
 
 /// Metadata of an imported checkpoint file.
-pub(super) struct Imported<'a> {
-    pub(super) subject: &'a Subject,
+pub(super) struct CheckpointImport<'a> {
+    pub(super) subject: &'a CheckpointSubject,
     pub(super) file: &'a CheckpointFile,
-    pub(super) figures: &'a CheckpointFigures,
+    pub(super) figures: &'a CheckpointStats,
     pub(super) needs: &'a Capabilities,
 }
 
@@ -325,38 +339,38 @@ pub(super) fn import(
     state: &mut State,
     node: &NodeName,
     name: &CheckpointName,
-    &Imported { subject, file, figures, needs }: &Imported<'_>,
+    &CheckpointImport { subject, file, figures: stats, needs }: &CheckpointImport<'_>,
 ) -> Result<Reply, Refusal> {
     state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
-    let name = free(state, name)?;
+    let name = check_name_unused(state, name)?;
     let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
     state.put_checkpoint(Checkpoint {
         name: name.clone(),
-        subject: Subject { base: None, ..subject.clone() },
+        subject: CheckpointSubject { base: None, ..subject.clone() },
         phase: CheckpointPhase::Ready,
         failure: None,
-        reason: Origin::Import,
+        reason: CheckpointOrigin::Import,
         node: node.clone(),
         epoch: Epoch(0),
         leave_running: true,
-        terms: nothing_to_do(),
+        params: placeholder_params(),
         deadline_ms: 0,
         created_ms: state.clock_ms(),
         file: Some(file.clone()),
-        figures: *figures,
+        stats: *stats,
         needs: Some(Box::new(needs.clone())),
         holders: BTreeSet::from([node.clone()]),
         deleted: false,
     });
-    note(state, Level::Info, &name, "Imported", message);
+    record_event(state, EventLevel::Info, &name, "Imported", message);
     Ok(Reply::Checkpoint { name })
 }
 
 /// Placeholder migration parameters for an imported checkpoint.
-fn nothing_to_do() -> Terms {
-    Terms {
+fn placeholder_params() -> MigrationParams {
+    MigrationParams {
         mode: MigrationMode::StopCopy,
-        engine: Engine::None,
+        engine: TrackingEngine::None,
         downtime_budget_ms: 0,
         timeout_ms: 0,
         on_timeout: OnTimeout::Cancel,
@@ -380,12 +394,16 @@ pub(super) fn restore(
 
 /// Stops the original task if it is running, and marks it to be restored from the checkpoint at its next
 /// placement.
-fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &Subject) -> Result<Reply, Refusal> {
-    check_place(state, name, subject)?;
+fn restore_in_place(
+    state: &mut State,
+    name: &CheckpointName,
+    subject: &CheckpointSubject,
+) -> Result<Reply, Refusal> {
+    check_original_task(state, name, subject)?;
     let id = &subject.task;
     let unknown = || Refusal::UnknownTask { task: id.clone() };
     let task = state.task(id).cloned().ok_or_else(unknown)?;
-    if task.desired == Desired::Run && !state.is_vacant(&task) {
+    if task.desired == DesiredState::Run && !state.is_vacant(&task) {
         tasks::stop(state, id)?;
     }
     state.edit_task(id, |task| {
@@ -395,14 +413,14 @@ fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &Subject)
             task.observed.message.clear();
         }
     });
-    state.event(Level::Info, format!("task/{id}"), "Restoring", format!("from checkpoint {name}"));
+    state.event(EventLevel::Info, format!("task/{id}"), "Restoring", format!("from checkpoint {name}"));
     Ok(Reply::Task { task: id.clone() })
 }
 
 /// After a node reboot, restores the node's tasks from the checkpoints that would be used if the node were
 /// lost.
-pub(super) fn restore_on(state: &mut State, node: &NodeName) {
-    let chosen = state.tasks_on(node).filter_map(|task| after_boot(state, task));
+pub(super) fn restore_after_reboot(state: &mut State, node: &NodeName) {
+    let chosen = state.tasks_on(node).filter_map(|task| after_reboot(state, task));
     let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
     for name in names {
         // The restore is refused for a task that the workload no longer needs.
@@ -411,9 +429,13 @@ pub(super) fn restore_on(state: &mut State, node: &NodeName) {
 }
 
 /// Checks that the checkpoint's task still exists and that its template is still compatible.
-fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Result<(), Refusal> {
+fn check_original_task(
+    state: &State,
+    name: &CheckpointName,
+    subject: &CheckpointSubject,
+) -> Result<(), Refusal> {
     let id = &subject.task;
-    let no_place = |why: String| Refusal::NoPlace { name: name.clone(), task: id.clone(), why };
+    let no_place = |why: String| Refusal::CannotRestoreInPlace { name: name.clone(), task: id.clone(), why };
     let workload = &id.workload;
     let Some(found) = state.workload(workload) else {
         return Err(no_place(format!("workload {workload} no longer exists")));
@@ -425,7 +447,7 @@ fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Resul
         return Err(no_place(format!("workload {workload} has no such task; scale it up")));
     }
     let now = state.template(workload, found.revision);
-    if now.is_some_and(|now| subject.spec.template.goes_on_as(now)) {
+    if now.is_some_and(|now| subject.spec.template.can_update_in_place(now)) {
         return Ok(());
     }
     let (now, then) = (now.map(|now| &now.container().image), &subject.spec.template.container().image);
@@ -434,7 +456,9 @@ fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Resul
         Some(now) if now != then && image::name(now) == called => {
             format!("image {called} of workload {workload} has a different digest now")
         }
-        _ => format!("the template of workload {workload} has changed; apply the manifest that the checkpoint was taken with"),
+        _ => format!(
+            "the template of workload {workload} has changed; apply the manifest that the checkpoint was taken with"
+        ),
     }))
 }
 
@@ -442,25 +466,25 @@ fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Resul
 fn restore_as(
     state: &mut State,
     name: &CheckpointName,
-    subject: Subject,
+    subject: CheckpointSubject,
     workload: &WorkloadName,
 ) -> Result<Reply, Refusal> {
     if state.workload(workload).is_some() {
         return Err(Refusal::WorkloadExists { name: workload.clone() });
     }
-    let spec = alone(subject.spec);
+    let spec = single_task_spec(subject.spec);
     workloads::check_new(state, workload, &subject.labels, &spec)?;
-    let ip = tasks::address(state)?;
+    let ip = tasks::allocate_ip(state)?;
     workloads::put_new(state, workload, &subject.labels, &spec);
     let id = TaskId { workload: workload.clone(), slot: 0 };
     tasks::put_new(state, id.clone(), 1, ip, Some(name.clone()));
     let message = format!("from checkpoint {name} of {}", subject.task);
-    state.event(Level::Info, format!("task/{id}"), "Restoring", message);
+    state.event(EventLevel::Info, format!("task/{id}"), "Restoring", message);
     Ok(Reply::Task { task: id })
 }
 
 /// Converts a checkpoint's workload spec into one with a single task.
-fn alone(spec: WorkloadSpec) -> WorkloadSpec {
+fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
     let kind = match spec.kind {
         WorkloadKind::Service | WorkloadKind::Daemon => WorkloadKind::Service,
         WorkloadKind::Job | WorkloadKind::Cron => WorkloadKind::Job,
@@ -474,6 +498,6 @@ fn existing(state: &State, name: &CheckpointName) -> Result<Checkpoint, Refusal>
     found.cloned().ok_or_else(|| Refusal::UnknownCheckpoint { name: name.clone() })
 }
 
-fn note(state: &mut State, level: Level, name: &CheckpointName, reason: &str, message: String) {
+fn record_event(state: &mut State, level: EventLevel, name: &CheckpointName, reason: &str, message: String) {
     state.event(level, format!("checkpoint/{name}"), reason, message);
 }

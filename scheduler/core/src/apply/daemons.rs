@@ -9,18 +9,18 @@ use dray_model::{Node, Workload};
 use std::collections::BTreeMap;
 
 /// Recomputes the slot of each eligible node for all daemon workloads. Call after nodes change.
-pub(super) fn seat_all(state: &mut State) {
+pub(super) fn reassign_slots(state: &mut State) {
     let daemons = state.workloads().values().filter(|workload| workload.spec.kind == WorkloadKind::Daemon);
     for daemon in daemons.cloned().collect::<Vec<_>>() {
-        let seats = seats(state, &daemon);
-        if seats != daemon.seats {
-            state.put_workload(Workload { seats, ..daemon });
+        let daemon_slots = assign_slots(state, &daemon);
+        if daemon_slots != daemon.daemon_slots {
+            state.put_workload(Workload { daemon_slots, ..daemon });
         }
     }
 }
 
 /// Maps each slot of a daemon workload to its node. A node keeps its slot as long as it is eligible.
-pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
+pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
     }
@@ -33,10 +33,10 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
     };
     // Taints only keep new tasks away: a daemon task can't migrate, and taints don't evict.
     let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
-    let mut seats = workload.seats.clone();
+    let mut seats = workload.daemon_slots.clone();
     seats.retain(|_, name| state.node(name).is_some_and(fits));
     // First the nodes that already have a task of the workload: they may have been ineligible for a while.
-    for find in [present_slot, free_slot] {
+    for find in [existing_slot, free_slot] {
         for node in state.nodes().values().filter(admits) {
             if !seats.values().any(|name| *name == node.name)
                 && let Some(slot) = find(state, workload, &seats, &node.name)
@@ -48,16 +48,16 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
     seats
 }
 
-type Seats = BTreeMap<u32, NodeName>;
+type DaemonSlots = BTreeMap<u32, NodeName>;
 
 /// The slot of the workload's task on this node, unless the slot has been reassigned to another node.
-fn present_slot(state: &State, workload: &Workload, seats: &Seats, node: &NodeName) -> Option<u32> {
+fn existing_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
     there.find(|task| !seats.contains_key(&task.id.slot)).map(|task| task.id.slot)
 }
 
 /// The first unassigned slot whose volumes, if any, are on this node.
-fn free_slot(state: &State, workload: &Workload, seats: &Seats, node: &NodeName) -> Option<u32> {
+fn free_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let suits = |slot: &u32| {
         let id = TaskId { workload: workload.name.clone(), slot: *slot };
         !seats.contains_key(slot) && state.volumes().of_slot(&id).all(|volume| volume.node == *node)

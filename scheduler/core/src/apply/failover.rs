@@ -1,21 +1,21 @@
 //! Promotes a volume replica to primary, when the primary's node is lost or an idle volume group must leave
 //! its node.
 
-use super::copies::{discard_replicas, require_fresh_snapshot};
-use super::overtaken;
-use super::volumes::{begin_anew, existing_group, leave_behind, note};
+use super::stale;
+use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
+use super::volumes::{detach, detach_with_warning, existing_group, record_event};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Desired, Volume, VolumeCopy, VolumeDir, VolumeId};
+use dray_model::{DesiredState, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 /// Fails a slot over to its volume replicas automatically, because the primary's node is lost.
-pub(super) fn take_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
-    if !state.has_heir(task) {
-        return Err(overtaken(format!("{task} can fail over to its volume replicas")));
+pub(super) fn fail_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
+    if !state.can_fail_over(task) {
+        return Err(stale(format!("{task} can fail over to its volume replicas")));
     }
     force(state, task)
 }
@@ -37,20 +37,22 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> 
     let ended_ms = state.node(lost).map_or(state.clock_ms(), |node| node.since_ms);
     // If the node comes back before the task is rescheduled, the task must not resume there on the detached
     // volumes.
-    if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_ended(task)) {
-        state.edit_task(task, |task| task.desired = Desired::Stop);
+    if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_exited(task)) {
+        state.edit_task(task, |task| task.desired = DesiredState::Stop);
     }
-    go_on(state, task, ended_ms);
+    recover_volumes(state, task, ended_ms);
     Ok(Reply::Done)
 }
 
 /// Promotes a slot's complete replica to primary, or recreates all its volumes empty if there is none. The
 /// lost node's volumes are kept in case it comes back. `ended_ms` is the latest time at which the task may
 /// have written.
-pub(super) fn go_on(state: &mut State, slot: &TaskId, ended_ms: u64) {
+pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let (volumes, lost) = (group.to_vec(), group.first().node.clone());
-    let Some(complete) = group.complete_replica().cloned() else { return begin_anew(state, volumes) };
+    let Some(complete) = group.complete_replica().cloned() else {
+        return detach_with_warning(state, volumes);
+    };
     let missing = match complete.in_sync {
         true => "no writes were lost".to_owned(),
         false => {
@@ -60,26 +62,26 @@ pub(super) fn go_on(state: &mut State, slot: &TaskId, ended_ms: u64) {
     };
     let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
     let without_promoted = |mut volume: Volume| {
-        volume.copy.take_if(|replica| replica.node == complete.node);
+        volume.replica.take_if(|replica| replica.node == complete.node);
         volume.retired_replica.take_if(|replica| replica.node == complete.node);
         volume
     };
-    let kept = leave_behind(state, volumes.into_iter().map(without_promoted).collect());
+    let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
             "failed over to the replica on {} because {lost} is lost: {missing}; the data on {lost} is kept as volume {kept}",
             volume.node
         );
-        note(state, Severity::Warning, &volume.id, "FailedOver", message);
+        record_event(state, Severity::Warning, &volume.id, "FailedOver", message);
         state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
     }
 }
 
 /// Returns the volume with its part of the group's complete replica as primary, and with no replicas.
-fn promoted(volume: &Volume, complete: &VolumeCopy) -> Option<Volume> {
-    let VolumeCopy { node, dir, .. } = counterpart(volume, complete)?.clone();
-    let (copy, retired_replica, replication_error, destination) = (None, None, None, None);
-    Some(Volume { node, dir, copy, retired_replica, replication_error, destination, ..volume.clone() })
+fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
+    let VolumeReplica { node, dir, .. } = counterpart(volume, complete)?.clone();
+    let (replica, retired_replica, replication_error, destination) = (None, None, None, None);
+    Some(Volume { node, dir, replica, retired_replica, replication_error, destination, ..volume.clone() })
 }
 
 /// Completes the move of an idle volume group by promoting its in-sync replica.
@@ -87,12 +89,18 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal
     let group = existing_group(state, id)?;
     let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
     if !is_there || !group.is_idle() || !group.must_leave() {
-        return Err(overtaken(format!("volume {id} is ready to leave its node")));
+        return Err(stale(format!("volume {id} is ready to leave its node")));
     }
     let is_replicated = group.policy().is_some();
     for mut volume in group.to_vec() {
-        let Some(VolumeCopy { node, dir, .. }) = volume.copy.take() else { continue };
-        note(state, Severity::Info, &volume.id, "Moved", format!("from {} to {node}", volume.node));
+        let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
+        record_event(
+            state,
+            Severity::Info,
+            &volume.id,
+            "Migrated",
+            format!("from {} to {node}", volume.node),
+        );
         let mut volume = if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
         (volume.node, volume.dir, volume.destination) = (node, dir, None);
         state.put_volume(volume);
@@ -125,8 +133,8 @@ pub(super) fn follow_task(
 /// Turns an up-to-date primary into the volume's only replica. The caller sets the new primary.
 fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
     let (node, dir) = (volume.node.clone(), volume.dir.clone());
-    let copy = Some(VolumeCopy { node, dir, at_ms: Some(state.clock_ms()), in_sync });
-    Volume { copy, ..discard_replicas(state, volume) }
+    let replica = Some(VolumeReplica { node, dir, at_ms: Some(state.clock_ms()), in_sync });
+    Volume { replica, ..discard_replicas(state, volume) }
 }
 
 /// Schedules a volume's primary and replicas for removal. The caller sets the new primary.
@@ -149,10 +157,12 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> R
             ));
         }
         if !state.is_ready(&group.first().node) {
-            return Err(Refusal::VolumeAway { id: id.clone(), node: group.first().node.clone() });
+            return Err(Refusal::VolumeNodeLost { id: id.clone(), node: group.first().node.clone() });
         }
-        if !node.is_open() || !group.fits(node) {
-            return refuse(format!("can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"));
+        if !node.is_schedulable() || !group.fits(node) {
+            return refuse(format!(
+                "can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"
+            ));
         }
     }
     for volume in group.to_vec() {

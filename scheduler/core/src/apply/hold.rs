@@ -1,12 +1,12 @@
 //! Puts a cluster whose log has lost entries on hold until an operator resumes it. See [`crate::admission`].
 
 use super::abort::abort_where;
-use super::overtaken;
+use super::stale;
 use crate::command::Op;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
 
 /// Generation N allocates epochs and migration ids from N times this value. The ids name directories on the
@@ -26,9 +26,9 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
     if is_harmless || state.identity().hold().is_none() { Ok(()) } else { Err(Refusal::ClusterOnHold) }
 }
 
-pub(super) fn begin(state: &mut State, node: &NodeName, seen: LogPosition) -> Result<Reply, Refusal> {
+pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Result<Reply, Refusal> {
     let Err(mismatch @ LogMismatch::Behind { .. }) = state.identity().check_contains(Some(&seen)) else {
-        return Err(overtaken(format!("{node} is ahead of the log")));
+        return Err(stale(format!("{node} is ahead of the log")));
     };
     let now_ms = state.clock_ms();
     state.identity_mut().put_on_hold(node.clone(), seen, now_ms);
@@ -46,7 +46,7 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
     // report them.
     abort_where(state, "the cluster was resumed from an old log", |_| true);
     for volume in state.volumes().records().values().cloned().collect::<Vec<_>>() {
-        state.put_volume(Volume { copy: None, retired_replica: None, replication_error: None, ..volume });
+        state.put_volume(Volume { replica: None, retired_replica: None, replication_error: None, ..volume });
     }
     for node in state.nodes().keys().cloned().collect::<Vec<_>>() {
         state.forget_discarded_volumes(&node);
@@ -62,20 +62,27 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Identity;
+    use crate::state::ClusterIdentity;
     use crate::testing::{cluster, run};
-    use dray_model::{ClusterId, Epoch, VolumeCopy, VolumeDir};
+    use dray_model::{ClusterId, Epoch, VolumeDir, VolumeReplica};
 
     #[test]
-    fn resuming_neither_removes_nor_overwrites_what_may_be_the_only_current_copy() {
+    fn resume_preserves_possibly_current_replicas() {
         let mut state = cluster(2);
-        *state.identity_mut() = Identity::new(ClusterId(1));
+        *state.identity_mut() = ClusterIdentity::new(ClusterId(1));
         let [one, two]: [NodeName; 2] = ["node-1", "node-2"].map(|name| name.parse().unwrap());
         let dir: VolumeDir = "db-0.data.1@1".parse().unwrap();
-        let copy = Some(VolumeCopy { node: two.clone(), dir: dir.copied(9), at_ms: Some(1), in_sync: false });
-        state
-            .put_volume(Volume { copy, ..Volume::new("db-0/data".parse().unwrap(), one, dir.clone(), 1, 1) });
-        state.discard_volume(&two, dir.imported(5));
+        let replica = Some(VolumeReplica {
+            node: two.clone(),
+            dir: dir.for_replica(9),
+            at_ms: Some(1),
+            in_sync: false,
+        });
+        state.put_volume(Volume {
+            replica,
+            ..Volume::new("db-0/data".parse().unwrap(), one, dir.clone(), 1, 1)
+        });
+        state.discard_volume(&two, dir.for_import(5));
         assert_eq!(crate::assignment(&state, &two).volumes.len(), 2);
 
         let seen = LogPosition { cluster: ClusterId(1), generation: 4, leadership: 7, index: 99 };
@@ -83,11 +90,15 @@ mod tests {
         assert_eq!(run(&mut state, Op::Cordon { node: two.clone() }), Err(Refusal::ClusterOnHold));
         run(&mut state, Op::ResumeCluster).unwrap();
         assert!(crate::assignment(&state, &two).volumes.is_empty());
-        assert_eq!(state.grants().next(&"db-0".parse().unwrap()), Epoch(5 * IDS_PER_GENERATION + 1));
+        assert_eq!(state.epoch_grants().next(&"db-0".parse().unwrap()), Epoch(5 * IDS_PER_GENERATION + 1));
         assert_eq!(run(&mut state, Op::ResumeCluster), Err(Refusal::ClusterNotOnHold));
 
-        run(&mut state, Op::CopyVolume { id: "db-0/data".parse().unwrap(), node: two.clone() }).unwrap();
+        run(&mut state, Op::StartReplication { id: "db-0/data".parse().unwrap(), node: two.clone() })
+            .unwrap();
         let replicas = crate::assignment(&state, &two).volumes;
-        assert!(replicas.len() == 1 && !replicas.contains_key(&dir.copied(state.applied())), "{replicas:?}");
+        assert!(
+            replicas.len() == 1 && !replicas.contains_key(&dir.for_replica(state.applied())),
+            "{replicas:?}"
+        );
     }
 }

@@ -5,7 +5,7 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::assignment::ImageReport;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::NodeName;
 use dray_model::image::{self, Image};
 
@@ -19,7 +19,7 @@ pub(super) fn import(
 ) -> Result<Reply, Refusal> {
     nodes::existing(state, node)?;
     if state.images().get(reference).is_some_and(|image| image.digest != digest) {
-        retire(state, reference);
+        untag(state, reference);
     }
     let pinned = image::pinned(reference, digest);
     let mut holders = state.image(&pinned).map(|image| image.holders.clone()).unwrap_or_default();
@@ -33,7 +33,7 @@ pub(super) fn import(
         holders,
         imported_ms: state.clock_ms(),
     });
-    note(state, reference, "Imported", format!("{digest} imported on {node}"));
+    record_event(state, reference, "Imported", format!("{digest} imported on {node}"));
     Ok(Reply::Done)
 }
 
@@ -44,13 +44,13 @@ pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusa
     if let Some(user) = state.user_of(image) {
         return Err(Refusal::ImageInUse { reference: reference.into(), user });
     }
-    retire(state, reference);
-    note(state, reference, "Deleted", "image is being removed from all nodes".into());
+    untag(state, reference);
+    record_event(state, reference, "Deleted", "image is being removed from all nodes".into());
     Ok(Reply::Done)
 }
 
 /// Untags an image. From now on it is known only by its digest-pinned reference.
-fn retire(state: &mut State, reference: &str) {
+fn untag(state: &mut State, reference: &str) {
     let Some(image) = state.images().get(reference).cloned() else { return };
     state.remove_image(reference);
     if !image.holders.is_empty() {
@@ -59,14 +59,14 @@ fn retire(state: &mut State, reference: &str) {
 }
 
 /// Records whether a node holds an image.
-pub(super) fn hold(state: &mut State, node: &NodeName, report: &ImageReport) {
+pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &ImageReport) {
     if let Some(key) = key(state, report) {
         state.set_holder(&key, node, !report.removed);
     }
 }
 
 /// Whether an image report only repeats what the state already records.
-pub(super) fn is_known(state: &State, node: &NodeName, report: &ImageReport) -> bool {
+pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ImageReport) -> bool {
     let image = key(state, report).and_then(|key| state.images().get(&key));
     image.is_some_and(|image| image.holders.contains(node) != report.removed)
 }
@@ -79,7 +79,7 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     for (reference, is_last) in held {
         if is_last {
             let message = format!("the last copy of the image was on {node}; import it again");
-            state.event(Level::Warning, format!("image/{reference}"), "ImageLost", message);
+            state.event(EventLevel::Warning, format!("image/{reference}"), "ImageLost", message);
         }
         state.set_holder(&reference, node, false);
     }
@@ -91,6 +91,6 @@ pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
     state.image(&image::pinned(&report.reference, &report.digest)).map(|known| known.reference.clone())
 }
 
-fn note(state: &mut State, reference: &str, reason: &str, message: String) {
-    state.event(Level::Info, format!("image/{reference}"), reason, message);
+fn record_event(state: &mut State, reference: &str, reason: &str, message: String) {
+    state.event(EventLevel::Info, format!("image/{reference}"), reason, message);
 }

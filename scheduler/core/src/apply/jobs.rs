@@ -8,27 +8,27 @@
 //! Each run is a separate revision. A task that has finished is not rescheduled within its run, even if its
 //! node is lost.
 
-use super::overtaken;
-use super::workloads::{existing, note};
+use super::stale;
+use super::workloads::{existing, record_event};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::Workload;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{TaskId, WorkloadName};
-use dray_model::job::{RUNS_KEPT, Run};
-use dray_model::update::Failure;
+use dray_model::job::{JobRun, RUNS_KEPT};
+use dray_model::update::TaskFailure;
 
 /// Stores a job and starts a run of its newest revision. A run that is still active is marked as failed.
 pub(super) fn put_run(state: &mut State, mut workload: Workload) {
-    let began_ms = state.clock_ms();
+    let started_ms = state.clock_ms();
     let first = TaskId { workload: workload.name.clone(), slot: 0 };
     if let Some(last) = workload.runs.values_mut().next_back().filter(|last| last.ended_ms.is_none()) {
-        let why = "replaced by a new run before it finished".into();
-        last.ended_ms = Some(began_ms);
-        last.failure = Some(Failure { task: first, why, said: String::new() });
+        let reason = "replaced by a new run before it finished".into();
+        last.ended_ms = Some(started_ms);
+        last.failure = Some(TaskFailure { task: first, reason, last_logs: String::new() });
     }
-    workload.runs.insert(workload.revision, Run { began_ms, ended_ms: None, failure: None });
+    workload.runs.insert(workload.revision, JobRun { started_ms, ended_ms: None, failure: None });
     while workload.runs.len() > RUNS_KEPT {
         workload.runs.pop_first();
     }
@@ -36,19 +36,24 @@ pub(super) fn put_run(state: &mut State, mut workload: Workload) {
 }
 
 /// Starts the cron run scheduled for `due_ms`.
-pub(super) fn begin(state: &mut State, name: &WorkloadName, due_ms: u64) -> Result<Reply, Refusal> {
+pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> Result<Reply, Refusal> {
     let old = due(state, name, due_ms)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
-    note(state, name, "RunStarted", format!("revision: {revision}"));
+    record_event(state, name, "RunStarted", format!("revision: {revision}"));
     Ok(Reply::Done)
 }
 
 /// Skips the cron run scheduled for `due_ms`.
-pub(super) fn skip(state: &mut State, name: &WorkloadName, due_ms: u64, why: &str) -> Result<Reply, Refusal> {
+pub(super) fn skip_run(
+    state: &mut State,
+    name: &WorkloadName,
+    due_ms: u64,
+    why: &str,
+) -> Result<Reply, Refusal> {
     let old = due(state, name, due_ms)?;
     state.put_workload(Workload { scheduled_ms: due_ms, ..old });
-    state.event(Level::Warning, format!("workload/{name}"), "RunSkipped", why.to_owned());
+    state.event(EventLevel::Warning, format!("workload/{name}"), "RunSkipped", why.to_owned());
     Ok(Reply::Done)
 }
 
@@ -56,19 +61,19 @@ pub(super) fn skip(state: &mut State, name: &WorkloadName, due_ms: u64, why: &st
 fn due(state: &State, name: &WorkloadName, due_ms: u64) -> Result<Workload, Refusal> {
     let workload = existing(state, name)?;
     let is_due = workload.spec.cron.is_some() && !workload.deleting && workload.scheduled_ms < due_ms;
-    if is_due { Ok(workload) } else { Err(overtaken(format!("a run of {name} is due"))) }
+    if is_due { Ok(workload) } else { Err(stale(format!("a run of {name} is due"))) }
 }
 
 /// Finishes a run, because all its tasks succeeded or one failed permanently.
-pub(super) fn end(
+pub(super) fn finish_run(
     state: &mut State,
     name: &WorkloadName,
     revision: u64,
-    failure: Option<&Failure>,
+    failure: Option<&TaskFailure>,
 ) -> Result<Reply, Refusal> {
     let mut workload = existing(state, name)?;
-    if workload.revision != revision || !workload.is_at_work() || workload.deleting {
-        return Err(overtaken(format!("run {revision} of {name} is active")));
+    if workload.revision != revision || !workload.has_active_run() || workload.deleting {
+        return Err(stale(format!("run {revision} of {name} is active")));
     }
     let now_ms = state.clock_ms();
     if let Some(run) = workload.runs.get_mut(&revision) {
@@ -77,10 +82,10 @@ pub(super) fn end(
     }
     state.put_workload(workload);
     match failure {
-        None => note(state, name, "Succeeded", format!("run {revision}")),
-        Some(Failure { task, why, .. }) => {
-            let message = format!("run {revision}: {task}: {why}");
-            state.event(Level::Warning, format!("workload/{name}"), "RunFailed", message);
+        None => record_event(state, name, "Succeeded", format!("run {revision}")),
+        Some(TaskFailure { task, reason, .. }) => {
+            let message = format!("run {revision}: {task}: {reason}");
+            state.event(EventLevel::Warning, format!("workload/{name}"), "RunFailed", message);
         }
     }
     Ok(Reply::Done)

@@ -1,16 +1,18 @@
 //! Requests, starts, forces and aborts migrations.
 
 use super::abort::abort_undecided;
-use super::overtaken;
-use crate::command::{PlannedMigration, Trigger};
-use crate::moves::{self, Site, has_turn, may_be_forced};
+use super::stale;
+use crate::command::{PlannedMigration, RebalanceTrigger};
+use crate::migration_group::{self, LimitScope, can_start, may_be_forced};
 use crate::outcome::Reply;
-use crate::place::{Aim, Move, Room, Wish, check_move, check_moves};
+use crate::place::{
+    ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration, check_migrations,
+};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
-use dray_model::migration::{Figures, PhaseTime};
+use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
 use dray_model::validate::Violation;
 use dray_model::{Migration, MigrationPhase};
@@ -21,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) fn create(
     state: &mut State,
     tasks: &BTreeSet<TaskId>,
-    aim: Aim<'_>,
+    aim: TargetSelection<'_>,
     overrides: &MigrationOverrides,
     reason: &str,
 ) -> Result<Reply, Refusal> {
@@ -31,7 +33,7 @@ pub(super) fn create(
     }
     let mut group = None;
     let mut ids = Vec::new();
-    for (task, way) in check_moves(Room::new(state), tasks, overrides, aim)? {
+    for (task, way) in check_migrations(ClusterSnapshot::new(state), tasks, overrides, aim)? {
         let id = state.next_migration();
         if tasks.len() > 1 {
             // The group takes its first member's id, which makes it unique.
@@ -47,23 +49,25 @@ pub(super) fn create(
 pub(super) fn rebalance(
     state: &mut State,
     plan: &[PlannedMigration],
-    trigger: Trigger,
+    trigger: RebalanceTrigger,
 ) -> Result<Reply, Refusal> {
-    let is_automatic = trigger == Trigger::Automatic;
+    let is_automatic = trigger == RebalanceTrigger::Automatic;
     if is_automatic && !state.balancer().mode.migrates() {
-        return Err(overtaken("the balancer is on".into()));
+        return Err(stale("the balancer is on".into()));
     }
     let overrides = MigrationOverrides::default();
     let mut ids = Vec::new();
     for PlannedMigration { task, target, reason } in plan {
-        if let Ok(way) = check_move(state, Wish { task, target: Some(target), overrides: &overrides }) {
+        if let Ok(way) =
+            check_migration(state, MigrationRequest { task, target: Some(target), overrides: &overrides })
+        {
             let id = state.next_migration();
             request(state, (id, None), task, way, reason)?;
             ids.push(id);
         }
     }
     if is_automatic && ids.is_empty() {
-        return Err(overtaken("the planned migrations are possible".into()));
+        return Err(stale("the planned migrations are possible".into()));
     }
     Ok(Reply::Migrations { ids })
 }
@@ -72,14 +76,14 @@ fn request(
     state: &mut State,
     (id, group): (MigrationId, Option<GroupId>),
     task: &TaskId,
-    way: Move,
+    way: FeasibleMigration,
     reason: &str,
 ) -> Result<(), Refusal> {
     let unknown = || Refusal::UnknownTask { task: task.clone() };
     let epoch = state.task(task).ok_or_else(unknown)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", way.source, way.target);
     let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
-    state.grants_mut().promise(task, epoch.next());
+    state.epoch_grants_mut().reserve(task, epoch.next());
     state.put_migration(Migration {
         id,
         group,
@@ -87,21 +91,21 @@ fn request(
         source: way.source,
         target: way.target,
         epoch,
-        terms: way.terms,
+        params: way.params,
         phase: MigrationPhase::Requested,
         forced: false,
         reason,
         failure: None,
         history: vec![PhaseTime { phase: MigrationPhase::Requested, at_ms: state.clock_ms() }],
-        figures: Figures::default(),
+        stats: MigrationStats::default(),
         deadline_ms: None,
     });
     let now_ms = state.clock_ms();
     state.edit_task(task, |task| {
         task.migration = Some(id);
-        task.migration_record.note_request(now_ms);
+        task.migration_history.record_request(now_ms);
     });
-    state.event(Level::Info, format!("migration/{id}"), "Requested", message);
+    state.event(EventLevel::Info, format!("migration/{id}"), "Requested", message);
     Ok(())
 }
 
@@ -112,18 +116,18 @@ pub(super) fn reserve(
     limits: &BTreeMap<NodeName, u32>,
     link_limit: Option<u32>,
 ) -> Result<Reply, Refusal> {
-    let members = moves::of(state, id).ok_or(Refusal::UnknownMigration { id })?;
-    let limit = |site: Site<'_>| match site {
-        Site::Node(node) => limits.get(node).copied().unwrap_or(0),
-        Site::Link(..) => link_limit.unwrap_or(u32::MAX),
+    let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
+    let limit = |site: LimitScope<'_>| match site {
+        LimitScope::Node(node) => limits.get(node).copied().unwrap_or(0),
+        LimitScope::Link(..) => link_limit.unwrap_or(u32::MAX),
     };
-    if !has_turn(state, &members, limit) {
-        return Err(Refusal::Overtaken { what: format!("migration {id} is next in the queue") });
+    if !can_start(state, &members, limit) {
+        return Err(Refusal::Stale { what: format!("migration {id} is next in the queue") });
     }
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.advance(MigrationPhase::Reserved, now_ms);
-        migration.deadline_ms = Some(now_ms.saturating_add(migration.terms.timeout_ms));
+        migration.deadline_ms = Some(now_ms.saturating_add(migration.params.timeout_ms));
 
         state.put_migration(migration);
     }
@@ -133,16 +137,16 @@ pub(super) fn reserve(
 /// Makes the source nodes freeze the tasks although pre-copy hasn't converged. The freeze timeout replaces
 /// the current deadline.
 pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal> {
-    let members = moves::of(state, id).ok_or(Refusal::UnknownMigration { id })?;
+    let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {
-        return Err(Refusal::Overtaken { what: format!("{id} can be forced") });
+        return Err(Refusal::Stale { what: format!("{id} can be forced") });
     }
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.forced = true;
-        migration.deadline_ms = Some(now_ms.saturating_add(migration.terms.frozen_ms(true)));
+        migration.deadline_ms = Some(now_ms.saturating_add(migration.params.freeze_timeout_ms(true)));
         let message = format!("freezing {} although pre-copy has not converged", migration.task);
-        state.event(Level::Warning, format!("migration/{}", migration.id), "Forced", message);
+        state.event(EventLevel::Warning, format!("migration/{}", migration.id), "Forced", message);
         state.put_migration(migration);
     }
     Ok(Reply::Done)
@@ -151,5 +155,9 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal
 pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> Result<Reply, Refusal> {
     let migration = state.migration(id).ok_or(Refusal::UnknownMigration { id })?;
     let phase = migration.phase;
-    if abort_undecided(state, id, failure) { Ok(Reply::Done) } else { Err(Refusal::Decided { id, phase }) }
+    if abort_undecided(state, id, failure) {
+        Ok(Reply::Done)
+    } else {
+        Err(Refusal::MigrationDecided { id, phase })
+    }
 }

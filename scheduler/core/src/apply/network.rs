@@ -8,12 +8,12 @@ use dray_model::spec::{NetworkPolicy, Protocol, WorkloadSpec};
 use dray_model::validate::Violation;
 
 /// Allocates a service IP for a new workload. Jobs and cron jobs get none.
-pub(super) fn service_address(
+pub(super) fn allocate_service_ip(
     state: &mut State,
     name: &WorkloadName,
     spec: &WorkloadSpec,
 ) -> Option<std::net::Ipv4Addr> {
-    if spec.kind.ends() { None } else { state.allocate_service_address(name) }
+    if spec.kind.is_job() { None } else { state.allocate_service_ip(name) }
 }
 
 /// Refuses the workload name that is reserved in `allowFrom`.
@@ -54,7 +54,7 @@ fn published(spec: &WorkloadSpec) -> impl Iterator<Item = (String, (Protocol, u1
 }
 
 /// Returns a warning if a new workload's DNS name shadows a task of another workload.
-pub(super) fn shadow(state: &State, name: &WorkloadName) -> Option<String> {
+pub(super) fn shadowing_warning(state: &State, name: &WorkloadName) -> Option<String> {
     let task: TaskId = name.as_str().parse().ok()?;
     state.task(&task)?;
     Some(format!(
@@ -64,7 +64,11 @@ pub(super) fn shadow(state: &State, name: &WorkloadName) -> Option<String> {
 }
 
 /// Returns a warning if `allowFrom` lists workloads that don't exist.
-pub(super) fn strangers(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Option<String> {
+pub(super) fn unknown_peers_warning(
+    state: &State,
+    name: &WorkloadName,
+    spec: &WorkloadSpec,
+) -> Option<String> {
     let allowed = spec.allow_from.iter().flatten();
     let unknown = allowed.filter(|allowed| {
         *allowed != name && allowed.as_str() != NetworkPolicy::NODES && state.workload(allowed).is_none()

@@ -1,81 +1,82 @@
 //! Node lifecycle: registration, loss, labels, taints, cordoning and draining.
 
 use super::abort::abort_where;
-use super::checkpoints::{fail_where, restore_on};
-use super::copies::require_fresh_snapshot;
+use super::checkpoints::{fail_where, restore_after_reboot};
+use super::cluster_version::init_witnesses;
 use super::daemons;
-use super::levels::seat_first;
-use crate::outcome::{Blocked, Reply};
+use super::volume_replicas::require_fresh_snapshot;
+use crate::outcome::{BlockedTask, Reply};
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::node::{About, LabelChanges};
+use dray_model::node::{LabelChanges, NodeInfo};
 use dray_model::validate::Violation;
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::BTreeSet;
 
 /// Registers an agent's new session. The node keeps the tasks it owns; if it was lost in between, some may
 /// have been reassigned.
-pub(super) fn register(state: &mut State, name: &NodeName, about: &About) -> Result<Reply, Refusal> {
+pub(super) fn register(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<Reply, Refusal> {
     check_addresses(state, name, about)?;
     match state.node(name).cloned() {
-        Some(old) => welcome_back(state, old, about),
+        Some(old) => reregister(state, old, about),
         None => join(state, name, about)?,
     }
-    daemons::seat_all(state);
-    let session = state.begin_session(name);
+    daemons::reassign_slots(state);
+    let session = state.start_session(name);
     Ok(Reply::Session { session })
 }
 
 /// Refuses a new address that belongs to a ready node. A lost node's address may be reused, so machines can
 /// swap addresses. A node may always keep its own addresses, so no other node can lock it out.
-fn check_addresses(state: &State, name: &NodeName, new: &About) -> Result<(), Refusal> {
-    let shared = |node: &Node| {
-        [node.about.underlay_ip == new.underlay_ip, node.about.peer_address == new.peer_address]
-    };
+fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(), Refusal> {
+    let shared =
+        |node: &Node| [node.info.underlay_ip == new.underlay_ip, node.info.peer_address == new.peer_address];
     if state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
         return Ok(());
     }
     let mut others =
         state.nodes().values().filter(|node| node.name != *name && node.liveness == Liveness::Ready);
     let Some(owner) = others.find(|node| shared(node).contains(&true)) else { return Ok(()) };
-    let About { underlay_ip, peer_address, .. } = &owner.about;
-    let problem =
-        format!("{} already uses {underlay_ip} and {peer_address}; configure unique addresses for {name}", owner.name);
+    let NodeInfo { underlay_ip, peer_address, .. } = &owner.info;
+    let problem = format!(
+        "{} already uses {underlay_ip} and {peer_address}; configure unique addresses for {name}",
+        owner.name
+    );
     Err(Refusal::Invalid { violations: vec![Violation { field: "address".into(), problem }] })
 }
 
-fn welcome_back(state: &mut State, old: Node, about: &About) {
+fn reregister(state: &mut State, old: Node, about: &NodeInfo) {
     let name = old.name.clone();
-    let booted = old.about.boot_id != about.boot_id;
+    let booted = old.info.boot_id != about.boot_id;
     if booted {
         abort_of_node(state, &name, "was rebooted");
     }
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
-    let mut node = Node { about: about.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
+    let mut node = Node { info: about.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
     relabel(&mut node);
     if node != old {
         state.put_node(node);
     }
     if came_back {
-        note(state, Severity::Info, &name, "Ready", "node is ready again".into());
+        record_event(state, Severity::Info, &name, "Ready", "node is ready again".into());
     }
     set_silent(state, &name, false);
     if booted {
-        restore_on(state, &name);
+        restore_after_reboot(state, &name);
     }
 }
 
-fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal> {
+fn join(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<(), Refusal> {
     let (cidr, now_ms) = (state.cidr(), state.clock_ms());
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
-    let overlay_ip = state.addresses_mut().rejoin(name.as_str()).ok_or_else(no_address)?;
+    let overlay_ip = state.addresses_mut().allocate_for(name.as_str()).ok_or_else(no_address)?;
     state.put_node(Node {
         name: name.clone(),
-        about: about.clone(),
+        info: about.clone(),
         overlay_ip,
         liveness: Liveness::Ready,
         since_ms: now_ms,
@@ -87,21 +88,27 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
         silent: false,
         disk_pressure: false,
         left_by_drain: None,
-        relabelled: LabelChanges::new(),
+        label_overrides: LabelChanges::new(),
         taints: BTreeSet::new(),
     });
-    end_tasks_of_predecessor(state, name);
-    seat_first(state, name);
-    note(state, Severity::Info, name, "Registered", format!("node registered with overlay IP {overlay_ip}"));
+    stop_tasks_of_predecessor(state, name);
+    init_witnesses(state, name);
+    record_event(
+        state,
+        Severity::Info,
+        name,
+        "Registered",
+        format!("node registered with overlay IP {overlay_ip}"),
+    );
     Ok(())
 }
 
 /// Marks as stopped the tasks with volumes that still refer to a deleted node of the same name. Their volumes
 /// were abandoned with that node, so the new node must not resume them. Rescheduling gives them new volumes.
-fn end_tasks_of_predecessor(state: &mut State, name: &NodeName) {
+fn stop_tasks_of_predecessor(state: &mut State, name: &NodeName) {
     let has_volumes =
         |task: &&Task| state.template(&task.id.workload, task.revision).is_some_and(|t| t.has_volumes());
-    let left = state.tasks_on(name).filter(has_volumes).filter(|task| !state.has_ended(task));
+    let left = state.tasks_on(name).filter(has_volumes).filter(|task| !state.has_exited(task));
     for id in left.map(|task| task.id.clone()).collect::<Vec<_>>() {
         state.edit_task(&id, |task| task.observed.phase = TaskPhase::Stopped);
     }
@@ -111,7 +118,7 @@ fn end_tasks_of_predecessor(state: &mut State, name: &NodeName) {
 pub(super) fn check_session(state: &State, name: &NodeName, session: u64) -> Result<(), Refusal> {
     let node = existing(state, name)?;
     let current = state.session(name) == Some(session) && node.liveness == Liveness::Ready;
-    if current { Ok(()) } else { Err(Refusal::SessionOver { node: name.clone(), session }) }
+    if current { Ok(()) } else { Err(Refusal::SessionExpired { node: name.clone(), session }) }
 }
 
 /// Aborts the migrations and fails the checkpoints that can't continue without a node.
@@ -128,7 +135,7 @@ fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
     let now_ms = state.clock_ms();
     let sending = state.migrations().values().filter(|m| m.source == *name && m.phase.is_transfer());
     for mut migration in sending.cloned().collect::<Vec<_>>() {
-        let deadline_ms = now_ms.saturating_add(migration.terms.frozen_ms(migration.forced));
+        let deadline_ms = now_ms.saturating_add(migration.params.freeze_timeout_ms(migration.forced));
         migration.deadline_ms = Some(migration.deadline_ms.map_or(deadline_ms, |ms| ms.min(deadline_ms)));
         state.put_migration(migration);
     }
@@ -136,7 +143,7 @@ fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
 
 /// Marks a node as lost after its session went silent. The session number makes this a compare-and-set: the
 /// command is refused if the node has registered again since it was proposed.
-pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<Reply, Refusal> {
+pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> Result<Reply, Refusal> {
     check_session(state, name, session)?;
     let now_ms = state.clock_ms();
     state.edit_node(name, |node| {
@@ -144,7 +151,7 @@ pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<R
         node.silent = false;
         node.since_ms = now_ms;
     });
-    note(state, Severity::Warning, name, "Lost", "node stopped sending heartbeats".into());
+    record_event(state, Severity::Warning, name, "Lost", "node stopped sending heartbeats".into());
     abort_of_node(state, name, "is lost");
     mark_unknown(state, name);
     Ok(Reply::Done)
@@ -164,7 +171,7 @@ fn mark_unknown(state: &mut State, name: &NodeName) {
     }
 }
 
-pub(super) fn warn(
+pub(super) fn record_warnings(
     state: &mut State,
     name: &NodeName,
     session: u64,
@@ -177,7 +184,7 @@ pub(super) fn warn(
     Ok(Reply::Done)
 }
 
-pub(super) fn note_silence(
+pub(super) fn record_silence(
     state: &mut State,
     name: &NodeName,
     session: u64,
@@ -192,23 +199,35 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
     if state.node(name).is_some_and(|node| node.silent != silent) {
         state.edit_node(name, |node| node.silent = silent);
         match silent {
-            true => note(state, Severity::Warning, name, "Silent", "node is missing heartbeats; its lease is about to expire".into()),
-            false => note(state, Severity::Info, name, "HeartbeatResumed", "node is sending heartbeats again".into()),
+            true => record_event(
+                state,
+                Severity::Warning,
+                name,
+                "Silent",
+                "node is missing heartbeats; its lease is about to expire".into(),
+            ),
+            false => record_event(
+                state,
+                Severity::Info,
+                name,
+                "HeartbeatResumed",
+                "node is sending heartbeats again".into(),
+            ),
         }
     }
 }
 
 pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) -> Result<Reply, Refusal> {
     let mut node = existing(state, name)?;
-    node.relabelled.extend(changes.clone());
+    node.label_overrides.extend(changes.clone());
     relabel(&mut node);
     state.put_node(node);
-    daemons::seat_all(state);
-    let words = changes.iter().map(|(key, value)| match value {
+    daemons::reassign_slots(state);
+    let descriptions = changes.iter().map(|(key, value)| match value {
         Some(value) => format!("{key}={value}"),
         None => format!("{key} removed"),
     });
-    note(state, Severity::Info, name, "Labeled", words.collect::<Vec<_>>().join(", "));
+    record_event(state, Severity::Info, name, "Labeled", descriptions.collect::<Vec<_>>().join(", "));
     Ok(Reply::Done)
 }
 
@@ -222,7 +241,7 @@ pub(super) fn taint(
     let taints = &(&node.taints - remove) | add;
     if taints != node.taints {
         let all = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        note(
+        record_event(
             state,
             Severity::Info,
             name,
@@ -230,17 +249,17 @@ pub(super) fn taint(
             format!("taints: {}", if all.is_empty() { "none" } else { &all }),
         );
         state.put_node(Node { taints, ..node });
-        daemons::seat_all(state);
+        daemons::reassign_slots(state);
     }
     Ok(Reply::Done)
 }
 
 /// Applies the users' label overrides on top of the labels that the agent reports.
 fn relabel(node: &mut Node) {
-    for (key, value) in &node.relabelled {
+    for (key, value) in &node.label_overrides {
         match value {
-            Some(value) => node.about.labels.insert(key.clone(), value.clone()),
-            None => node.about.labels.remove(key),
+            Some(value) => node.info.labels.insert(key.clone(), value.clone()),
+            None => node.info.labels.remove(key),
         };
     }
 }
@@ -249,7 +268,7 @@ pub(super) fn cordon(state: &mut State, name: &NodeName) -> Result<Reply, Refusa
     let node = existing(state, name)?;
     if !node.cordoned {
         state.edit_node(name, |node| node.cordoned = true);
-        note(state, Severity::Info, name, "Cordoned", "node is unschedulable".into());
+        record_event(state, Severity::Info, name, "Cordoned", "node is unschedulable".into());
     }
     Ok(Reply::Done)
 }
@@ -263,8 +282,8 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
             node.left_by_drain = None;
             node.deleting = false;
         });
-        daemons::seat_all(state);
-        note(state, Severity::Info, name, "Uncordoned", "node is schedulable again".into());
+        daemons::reassign_slots(state);
+        record_event(state, Severity::Info, name, "Uncordoned", "node is schedulable again".into());
     }
     Ok(Reply::Done)
 }
@@ -280,7 +299,7 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
             node.draining = true;
             node.draining_since_ms = now_ms;
         });
-        note(state, Severity::Info, name, "Draining", "migrating tasks off the node".into());
+        record_event(state, Severity::Info, name, "Draining", "migrating tasks off the node".into());
         let idle = VolumeGroup::on_node(state, name).filter(|group| group.is_idle() && group.has_replicas());
         for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
             state.put_volume(require_fresh_snapshot(state, volume));
@@ -290,7 +309,7 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
 }
 
 /// Records whether a node's disk is nearly full.
-pub(super) fn note_disk_pressure(state: &mut State, name: &NodeName, is_short: bool) {
+pub(super) fn record_disk_pressure(state: &mut State, name: &NodeName, is_short: bool) {
     if state.node(name).is_none_or(|node| node.disk_pressure == is_short) {
         return;
     }
@@ -300,24 +319,30 @@ pub(super) fn note_disk_pressure(state: &mut State, name: &NodeName, is_short: b
             "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes may soon fail; \
              free some space or run `clusterctl drain {name}`"
         );
-        note(state, Severity::Warning, name, "DiskPressure", message);
+        record_event(state, Severity::Warning, name, "DiskPressure", message);
     } else {
-        note(state, Severity::Info, name, "NoDiskPressure", "disk has enough free space again".into());
+        record_event(
+            state,
+            Severity::Info,
+            name,
+            "NoDiskPressure",
+            "disk has enough free space again".into(),
+        );
     }
 }
 
 /// Records the result of a drain: either the node is empty, or the `blocked` tasks can't leave it.
-pub(super) fn settle_drain(
+pub(super) fn record_drain_result(
     state: &mut State,
     name: &NodeName,
-    blocked: &[Blocked],
+    blocked: &[BlockedTask],
 ) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !node.draining {
-        return Err(Refusal::Overtaken { what: format!("{name} is being drained") });
+        return Err(Refusal::Stale { what: format!("{name} is being drained") });
     }
-    let told = node.left_by_drain.unwrap_or_default();
-    for Blocked { task, reason } in blocked.iter().filter(|one| !told.contains(&one.task)) {
+    let reported = node.left_by_drain.unwrap_or_default();
+    for BlockedTask { task, reason } in blocked.iter().filter(|one| !reported.contains(&one.task)) {
         state.event(
             Severity::Warning,
             format!("task/{task}"),
@@ -327,10 +352,14 @@ pub(super) fn settle_drain(
     }
     let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
     match left.is_empty() {
-        true => note(state, Severity::Info, name, "Drained", "no tasks left to migrate".into()),
-        false => {
-            note(state, Severity::Warning, name, "NotDrained", format!("drain is blocked by {}", left.join(", ")))
-        }
+        true => record_event(state, Severity::Info, name, "Drained", "no tasks left to migrate".into()),
+        false => record_event(
+            state,
+            Severity::Warning,
+            name,
+            "NotDrained",
+            format!("drain is blocked by {}", left.join(", ")),
+        ),
     }
     state.edit_node(name, |node| {
         node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
@@ -342,6 +371,12 @@ pub(super) fn existing(state: &State, name: &NodeName) -> Result<Node, Refusal> 
     state.node(name).cloned().ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
 }
 
-pub(super) fn note(state: &mut State, level: Severity, name: &NodeName, reason: &str, message: String) {
+pub(super) fn record_event(
+    state: &mut State,
+    level: Severity,
+    name: &NodeName,
+    reason: &str,
+    message: String,
+) {
     state.event(level, format!("node/{name}"), reason, message);
 }

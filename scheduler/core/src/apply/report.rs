@@ -2,19 +2,19 @@
 //! task's current epoch; all others are stale and ignored.
 
 use super::abort::abort_undecided;
-use super::checkpoints::news;
+use super::checkpoints::apply_report;
 use super::{images, volumes};
-use crate::moves;
+use crate::migration_group;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, TaskReport};
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
-use dray_model::task::Observed;
-use dray_model::{Desired, Migration, MigrationPhase, Task, TaskPhase};
+use dray_model::task::TaskStatus;
+use dray_model::{DesiredState, Migration, MigrationPhase, Task, TaskPhase};
 
 pub(super) fn report(
     state: &mut State,
@@ -26,13 +26,13 @@ pub(super) fn report(
 ) -> Result<Reply, Refusal> {
     tasks.iter().for_each(|report| observe(state, node, report));
     migrations.iter().for_each(|report| progress(state, node, report));
-    images.iter().for_each(|report| images::hold(state, node, report));
-    checkpoints.iter().for_each(|report| news(state, node, report));
+    images.iter().for_each(|report| images::apply_report(state, node, report));
+    checkpoints.iter().for_each(|report| apply_report(state, node, report));
     Ok(Reply::Done)
 }
 
 fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
-    let Some(task) = state.task(&report.task).filter(|task| counts(task, node, report)) else {
+    let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report)) else {
         return;
     };
     let (old, new) = (&task.observed, observed(task, report));
@@ -40,18 +40,18 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
         return;
     }
     // A restore that a user requested since the task started applies to the next epoch, so keep it pending.
-    let restored = new.phase == TaskPhase::Running && task.desired == Desired::Run;
+    let restored = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
     let restored = task.restore.clone().filter(|_| restored);
     let exited_last = new.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
     let exited_last = exited_last.max_by_key(|(_, exit)| exit.at_ms);
     if let Some((name, exit)) = exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
     {
         let message = format!("restarting container {name} on {node}: it exited with code {}", exit.code);
-        state.event(Level::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
+        state.event(EventLevel::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
     } else if old.phase != new.phase || old.restarts != new.restarts {
-        tell(state, node, report);
+        record_phase_event(state, node, report);
     } else if old.unready != new.unready {
-        tell_health(state, node, report);
+        record_readiness_event(state, node, report);
     }
     state.edit_task(&report.task, |task| {
         task.observed = new;
@@ -62,14 +62,14 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     volumes::observe(state, &report.task);
     if let Some(name) = restored {
         let message = format!("from checkpoint {name}");
-        state.event(Level::Info, format!("task/{}", report.task), "Restored", message);
+        state.event(EventLevel::Info, format!("task/{}", report.task), "Restored", message);
     }
 }
 
 /// Converts a node's report into the task's status.
-fn observed(task: &Task, report: &TaskReport) -> Observed {
+fn observed(task: &Task, report: &TaskReport) -> TaskStatus {
     let old = &task.observed;
-    Observed {
+    TaskStatus {
         phase: report.phase,
         since_ms: if old.phase == report.phase { old.since_ms } else { report.since_ms },
         message: report.message.clone(),
@@ -78,27 +78,27 @@ fn observed(task: &Task, report: &TaskReport) -> Observed {
         paused: report.paused,
         unready: report.unready && report.phase == TaskPhase::Running,
         containers: report.containers.clone(),
-        turned_ms: old.turned_ms,
-        motion: report.motion,
+        last_transition_ms: old.last_transition_ms,
+        transfer_phase: report.transfer_phase,
         retry_ms: report.retry_ms,
     }
 }
 
 /// Whether a task report only repeats what the state already records.
-pub(super) fn is_known(state: &State, node: &NodeName, report: &TaskReport) -> bool {
-    let task = state.task(&report.task).filter(|task| counts(task, node, report));
+pub(super) fn is_redundant(state: &State, node: &NodeName, report: &TaskReport) -> bool {
+    let task = state.task(&report.task).filter(|task| is_acceptable(task, node, report));
     task.is_some_and(|task| task.observed == observed(task, report))
 }
 
 /// Whether a report comes from the task's current owner and epoch, and has a valid phase.
-fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
+fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
     let possible = match report.phase {
         // `Stopped` releases ownership, so accept it only if a stop was requested.
-        TaskPhase::Stopped => task.desired == Desired::Stop,
+        TaskPhase::Stopped => task.desired == DesiredState::Stop,
         // A stop that is already in the log wins: the task will be rescheduled, so it must not count as
         // completed.
-        TaskPhase::Exited => task.desired == Desired::Run,
+        TaskPhase::Exited => task.desired == DesiredState::Run,
         // Only the scheduler sets these phases.
         TaskPhase::Pending | TaskPhase::Unknown => false,
         TaskPhase::Preparing
@@ -112,16 +112,16 @@ fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     current && possible && (!has_stopped(task) || is_removed)
 }
 
-fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
+fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {
     let level = match report.phase {
-        TaskPhase::BackOff | TaskPhase::Failed => Level::Warning,
+        TaskPhase::BackOff | TaskPhase::Failed => EventLevel::Warning,
         TaskPhase::Pending
         | TaskPhase::Preparing
         | TaskPhase::Running
         | TaskPhase::Stopping
         | TaskPhase::Exited
         | TaskPhase::Stopped
-        | TaskPhase::Unknown => Level::Info,
+        | TaskPhase::Unknown => EventLevel::Info,
     };
     // While a task is being restarted, its message still describes the previous exit.
     let message = if report.phase == TaskPhase::Preparing && report.restarts > 0 {
@@ -135,10 +135,10 @@ fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
 }
 
 /// Emits an event when a running task becomes ready or unready.
-fn tell_health(state: &mut State, node: &NodeName, report: &TaskReport) {
+fn record_readiness_event(state: &mut State, node: &NodeName, report: &TaskReport) {
     let (level, reason, message) = match report.unready {
-        true => (Level::Warning, "NotReady", report.message.clone()),
-        false => (Level::Info, "Ready", format!("on {node}")),
+        true => (EventLevel::Warning, "NotReady", report.message.clone()),
+        false => (EventLevel::Info, "Ready", format!("on {node}")),
     };
     state.event(level, format!("task/{}", report.task), reason, message);
 }
@@ -152,21 +152,21 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     if side != node {
         return;
     }
-    if migration.figures.merge(&report.figures) {
-        migration.figures.bound();
+    if migration.stats.merge(&report.stats) {
+        migration.stats.bound();
         state.put_migration(migration.clone());
     }
     match (report.side, &report.milestone) {
         (Side::Target, Milestone::Prepared) => advance(state, migration, MigrationPhase::Prepared),
         (Side::Source, Milestone::PreCopy) => advance(state, migration, MigrationPhase::PreCopy),
         (Side::Source, Milestone::Converged) => advance(state, migration, MigrationPhase::Converged),
-        (Side::Source, Milestone::Frozen) => froze(state, migration),
-        (Side::Target, Milestone::Restored) => restored(state, migration),
+        (Side::Source, Milestone::Frozen) => mark_frozen(state, migration),
+        (Side::Target, Milestone::Restored) => mark_restored(state, migration),
         (Side::Target, Milestone::Resumed) => resume(state, &migration),
-        (Side::Target, Milestone::Filled) => fill(state, &migration),
-        (Side::Source, Milestone::Cleaned) => clean(state, migration),
+        (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
+        (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
-            abort_undecided(state, migration.id, &located(&migration, node, failure));
+            abort_undecided(state, migration.id, &with_node_prefix(&migration, node, failure));
         }
         // Includes a target that cleaned up after an abort, which nothing waits for.
         (Side::Target, Milestone::Cleaned)
@@ -180,7 +180,7 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
 
 /// Prefixes a failure with the node where it happened. An agent that forwards its peer's failure has already
 /// added that prefix.
-fn located(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
+fn with_node_prefix(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
     let mut sides = [&migration.source, &migration.target].into_iter();
     let named = sides.find_map(|node| Some((node, failure.strip_prefix(&format!("{node}: "))?)));
     let (node, failure) = named.unwrap_or((reporter, failure));
@@ -198,12 +198,12 @@ fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
 }
 
 /// Marks a migration `Frozen`, and resets the deadline of its whole group to the freeze timeout.
-fn froze(state: &mut State, migration: Migration) {
+fn mark_frozen(state: &mut State, migration: Migration) {
     let id = migration.id;
     advance(state, migration, MigrationPhase::Frozen);
     let frozen = state.migration(id).is_some_and(|m| m.phase == MigrationPhase::Frozen);
-    let members = moves::of(state, id).filter(|_| frozen).unwrap_or_default();
-    let longest_ms = members.iter().map(|m| m.terms.frozen_ms(m.forced)).max().unwrap_or_default();
+    let members = migration_group::members_of(state, id).filter(|_| frozen).unwrap_or_default();
+    let longest_ms = members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
     let deadline_ms = Some(state.clock_ms().saturating_add(longest_ms));
     for member in members {
         state.put_migration(Migration { deadline_ms, ..member });
@@ -211,13 +211,13 @@ fn froze(state: &mut State, migration: Migration) {
 }
 
 /// Marks a migration `Restored` and commits it. A group commits when its last member is restored.
-fn restored(state: &mut State, mut migration: Migration) {
+fn mark_restored(state: &mut State, mut migration: Migration) {
     let id = migration.id;
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
         return;
     }
     state.put_migration(migration);
-    let members = moves::of(state, id).unwrap_or_default();
+    let members = migration_group::members_of(state, id).unwrap_or_default();
     if members.iter().all(|member| may_commit(state, member)) {
         members.into_iter().for_each(|member| commit(state, member));
     }
@@ -237,12 +237,12 @@ fn commit(state: &mut State, mut migration: Migration) {
     }
     let epoch = migration.epoch.next();
     let (id, target) = (migration.id, migration.target.clone());
-    void_targets(state, &task.id);
+    cancel_target_work(state, &task.id);
     let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     volumes::commit(state, &migration);
-    state.grants_mut().give(&task.id, epoch, policy);
+    state.epoch_grants_mut().assign(&task.id, epoch, policy);
     let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
-    state.event(Level::Info, format!("task/{}", task.id), "Moved", message);
+    state.event(EventLevel::Info, format!("task/{}", task.id), "Migrated", message);
     // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());
@@ -250,41 +250,41 @@ fn commit(state: &mut State, mut migration: Migration) {
 }
 
 /// The status of a task after migration: running, with its restart count, last exit and readiness preserved.
-fn running(task: &Task, now_ms: u64) -> Observed {
+fn running(task: &Task, now_ms: u64) -> TaskStatus {
     let since_ms = if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
     let message = if task.observed.unready { task.observed.message.clone() } else { String::new() };
-    Observed { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
+    TaskStatus { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
 }
 
 /// Records that the task has resumed on the target.
 fn resume(state: &mut State, migration: &Migration) {
-    leave_target(state, migration, MigrationPhase::Resumed);
+    finish_target(state, migration, MigrationPhase::Resumed);
 }
 
 /// Records the end of post-copy: the target has all of the task's memory, or no longer needs it.
-fn fill(state: &mut State, migration: &Migration) {
-    if migration.lends() {
-        leave_target(state, migration, MigrationPhase::Filled);
+fn finish_postcopy(state: &mut State, migration: &Migration) {
+    if migration.is_postcopy_pending() {
+        finish_target(state, migration, MigrationPhase::Filled);
     }
 }
 
 /// Records the target's last step, and finishes the migration if the source has already cleaned up.
-fn leave_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
+fn finish_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
     advance(state, migration.clone(), to);
-    set_free(state, migration);
+    release_task(state, migration);
     if state.is_cleaned(migration.id) {
-        end(state, migration.id);
+        finish(state, migration.id);
     }
 }
 
 /// Unlinks a migration from its task once the task has resumed on the target.
-fn set_free(state: &mut State, migration: &Migration) {
+fn release_task(state: &mut State, migration: &Migration) {
     let concerned = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
     let over = state.migration(migration.id).is_some_and(|m| m.phase >= MigrationPhase::Resumed);
     if concerned && over {
         state.edit_task(&migration.task, |task| {
             task.migration = None;
-            task.migration_record.note_success(migration.figures.freeze_us / 1000);
+            task.migration_history.record_success(migration.stats.freeze_us / 1000);
         });
     }
 }
@@ -292,13 +292,13 @@ fn set_free(state: &mut State, migration: &Migration) {
 /// Records that the source has cleaned up. If the target isn't done yet, the migration finishes with the
 /// target's report, which carries its statistics. If the target has lost the task in the meantime, no report
 /// will come and the migration finishes now.
-fn clean(state: &mut State, migration: Migration) {
+fn mark_source_cleaned(state: &mut State, migration: Migration) {
     let epoch = migration.epoch.next();
     let is_owner = state.task(&migration.task).is_some_and(|task| task.epoch == epoch);
     match migration.phase {
         MigrationPhase::Committed if is_owner => state.mark_cleaned(migration.id),
         MigrationPhase::Committed | MigrationPhase::Resumed | MigrationPhase::Filled => {
-            end(state, migration.id);
+            finish(state, migration.id);
         }
         MigrationPhase::Requested
         | MigrationPhase::Reserved
@@ -318,16 +318,16 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && !m.is_undecided());
     for migration in open.cloned().collect::<Vec<_>>() {
         if migration.source == *node {
-            clean(state, migration);
+            mark_source_cleaned(state, migration);
         } else if migration.target == *node {
-            end(state, migration.id);
-            set_free(state, &migration);
+            finish(state, migration.id);
+            release_task(state, &migration);
         }
     }
 }
 
 /// Moves a committed migration to its final phase, `Cleaned`.
-fn end(state: &mut State, id: MigrationId) {
+fn finish(state: &mut State, id: MigrationId) {
     if let Some(migration) = state.migration(id).cloned() {
         advance(state, migration, MigrationPhase::Cleaned);
     }
@@ -335,23 +335,23 @@ fn end(state: &mut State, id: MigrationId) {
 
 /// Cancels the remaining target-side work of a task's committed migrations when the task gets a new owner. A
 /// source that was waiting for the target's report then continues to clean up.
-pub(super) fn void_targets(state: &mut State, task: &TaskId) {
-    end_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
-    let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.lends();
+pub(super) fn cancel_target_work(state: &mut State, task: &TaskId) {
+    finish_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
+    let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.is_postcopy_pending();
     let open = state.migrations().values().filter(|m| m.task == *task);
     for migration in open.filter(waits).cloned().collect::<Vec<_>>() {
-        leave_target(state, &migration, MigrationPhase::Filled);
+        finish_target(state, &migration, MigrationPhase::Filled);
     }
 }
 
 /// Finishes the committed migrations of a task that is being removed. Nodes delete any leftovers because
 /// their assignments no longer list them.
-pub(super) fn end_all(state: &mut State, task: &TaskId) {
-    end_where(state, |_, migration| migration.task == *task && !migration.is_undecided());
+pub(super) fn finish_all(state: &mut State, task: &TaskId) {
+    finish_where(state, |_, migration| migration.task == *task && !migration.is_undecided());
 }
 
-fn end_where(state: &mut State, condition: impl Fn(&State, &Migration) -> bool) {
+fn finish_where(state: &mut State, condition: impl Fn(&State, &Migration) -> bool) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && condition(state, m));
     let ids: Vec<MigrationId> = open.map(|m| m.id).collect();
-    ids.into_iter().for_each(|id| end(state, id));
+    ids.into_iter().for_each(|id| finish(state, id));
 }

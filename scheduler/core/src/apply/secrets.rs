@@ -1,14 +1,14 @@
 //! Stores and deletes secrets, and propagates changed values to workloads. Values are already encrypted.
 
 use super::updates::put_revision;
-use super::workloads::{note, updated};
+use super::workloads::{record_event, updated};
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
-use dray_model::secret::{Kind, OnChange, PutMode, Sealed, SecretId, Source, Values};
+use dray_model::event::EventLevel;
+use dray_model::secret::{OnChange, PutMode, SealedValue, SealedValues, SecretId, SecretKind, SecretRef};
 use dray_model::spec::{EnvVar, Template, WorkloadSpec};
-use dray_model::update::Origin;
+use dray_model::update::RevisionOrigin;
 use dray_model::validate::{SECRET_BYTES_MAX, Violation};
 use dray_model::{Workload, WorkloadName};
 use std::collections::BTreeSet;
@@ -17,13 +17,13 @@ use std::collections::BTreeSet;
 const STORED_BYTES_MAX: usize = SECRET_BYTES_MAX * 3 / 2;
 
 /// A secret's values before and after a log entry.
-struct Difference<'a> {
+struct SecretChange<'a> {
     id: &'a SecretId,
-    old: &'a Values,
-    new: &'a Values,
+    old: &'a SealedValues,
+    new: &'a SealedValues,
 }
 
-impl Difference<'_> {
+impl SecretChange<'_> {
     /// Returns the template with its references to this secret pinned to the new values, if their `onChange`
     /// is `which`.
     fn repinned(&self, template: &Template, which: OnChange) -> Template {
@@ -35,28 +35,28 @@ impl Difference<'_> {
 }
 
 /// The fields of [`crate::Op::PutSecret`].
-pub(super) struct Put<'a> {
+pub(super) struct PutSecretArgs<'a> {
     pub(super) id: &'a SecretId,
-    pub(super) given: &'a Values,
+    pub(super) given: &'a SealedValues,
     pub(super) mode: PutMode,
     pub(super) deferred: &'a BTreeSet<WorkloadName>,
     pub(super) project: &'a str,
 }
 
-pub(super) fn put(state: &mut State, request: &Put<'_>) -> Result<Reply, Refusal> {
-    let Put { id, given, mode, deferred, project } = *request;
+pub(super) fn put(state: &mut State, request: &PutSecretArgs<'_>) -> Result<Reply, Refusal> {
+    let PutSecretArgs { id, given, mode, deferred, project } = *request;
     let known = state.secret(id).map(|secret| secret.values.clone());
     let (exists, old) = (known.is_some(), known.unwrap_or_default());
     let mut new = match mode {
         PutMode::Create if exists => return Err(Refusal::SecretExists { id: id.clone() }),
         PutMode::Merge if !exists => return Err(Refusal::UnknownSecret { id: id.clone() }),
-        PutMode::Create | PutMode::Replace => Values::new(),
+        PutMode::Create | PutMode::Replace => SealedValues::new(),
         PutMode::Merge => old.clone(),
     };
     for (key, value) in given {
         let same = old.get(key).filter(|old| old.ciphertext == value.ciphertext);
         let changed_ms = same.map_or(state.clock_ms(), |same| same.changed_ms);
-        new.insert(key.clone(), Sealed { changed_ms, ..value.clone() });
+        new.insert(key.clone(), SealedValue { changed_ms, ..value.clone() });
     }
     check_size(&new)?;
     if exists && old == new {
@@ -64,9 +64,9 @@ pub(super) fn put(state: &mut State, request: &Put<'_>) -> Result<Reply, Refusal
     }
     let change = if exists { WorkloadChange::Updated } else { WorkloadChange::Created };
     state.put_secret(id, project, new.clone());
-    state.event(Level::Info, id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
-    let effects = follow_all(state, &Difference { id, old: &old, new: &new }, deferred);
-    state.forget_former_values(id);
+    state.event(EventLevel::Info, id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
+    let effects = propagate_change(state, &SecretChange { id, old: &old, new: &new }, deferred);
+    state.prune_previous_values(id);
     Ok(Reply::Secret { change, effects })
 }
 
@@ -77,14 +77,14 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal>
         return Err(Refusal::SecretInUse { id: id.clone(), users: users.join(", ") });
     }
     state.remove_secret(id);
-    state.event(Level::Info, id.to_string(), "Deleted", "all values were deleted".into());
+    state.event(EventLevel::Info, id.to_string(), "Deleted", "all values were deleted".into());
     Ok(Reply::Done)
 }
 
 /// Updates a just-applied workload to the current secret values if it still pins older ones, because its
 /// revision was deferred or rolled back. Returns the reply to the whole request.
-pub(super) fn catch_up(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
-    let Some(workload) = state.workload(name).filter(|workload| !workload.spec.kind.ends()).cloned() else {
+pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
+    let Some(workload) = state.workload(name).filter(|workload| !workload.spec.kind.is_job()).cloned() else {
         return reply;
     };
     let present = state.template(name, workload.revision);
@@ -101,7 +101,7 @@ pub(super) fn catch_up(state: &mut State, name: &WorkloadName, reply: Reply) -> 
 pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Refusal> {
     let mut violations = Vec::new();
     for (c, container) in template.containers.iter().enumerate() {
-        let mut refuse = |list: &str, i: usize, source: &Source, problem| {
+        let mut refuse = |list: &str, i: usize, source: &SecretRef, problem| {
             let field = format!("{}.{list}[{i}].{}", template.container_path(c), source.id.kind);
             violations.push(Violation { field, problem });
         };
@@ -122,8 +122,8 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
 
 /// Warns about unprotected passwords in a spec, unless the previous spec had the same problem.
 pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<String> {
-    let said = old.map(exposures).unwrap_or_default();
-    exposures(new).into_iter().filter(|warning| !said.contains(warning)).collect()
+    let previous = old.map(exposures).unwrap_or_default();
+    exposures(new).into_iter().filter(|warning| !previous.contains(warning)).collect()
 }
 
 fn exposures(spec: &WorkloadSpec) -> Vec<String> {
@@ -134,7 +134,8 @@ fn exposures(spec: &WorkloadSpec) -> Vec<String> {
         )
     };
     let mut found: Vec<String> = variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
-    if spec.checkpoint.is_some() && spec.template.sources().any(|source| source.id.kind == Kind::Secret) {
+    if spec.checkpoint.is_some() && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)
+    {
         found.push(
             "checkpoints contain the secrets in the task's memory unencrypted, and are copied to other nodes"
                 .into(),
@@ -151,7 +152,7 @@ fn is_plain_password(variable: &EnvVar) -> bool {
     !is_switch && !name.contains("PUBLIC") && ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
-fn values_of<'s>(state: &'s State, source: &Source) -> Result<&'s Values, String> {
+fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValues, String> {
     let id @ SecretId { kind, name } = &source.id;
     let unknown = || format!("{kind} {name} not found; create it with `clusterctl {kind} create {name}`");
     let secret = state.secret(id).ok_or_else(unknown)?;
@@ -163,15 +164,18 @@ fn values_of<'s>(state: &'s State, source: &Source) -> Result<&'s Values, String
     Err(format!("{id} has no key {missing:?}; available keys: {}", keys.join(", ")))
 }
 
-fn check_text(source: &Source, values: &Values) -> Result<(), String> {
+fn check_text(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
     if source.select(values).any(|(_, value)| value.needs_file) {
-        return Err("an environment variable must be text of at most 127 KiB; mount this value under `files` instead".into());
+        return Err(
+            "an environment variable must be text of at most 127 KiB; mount this value under `files` instead"
+                .into(),
+        );
     }
     Ok(())
 }
 
 /// Checks a secret's total size. Each request is limited too, but keys can be added one request at a time.
-fn check_size(values: &Values) -> Result<(), Refusal> {
+fn check_size(values: &SealedValues) -> Result<(), Refusal> {
     if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>() <= STORED_BYTES_MAX
     {
         return Ok(());
@@ -181,9 +185,9 @@ fn check_size(values: &Values) -> Result<(), Refusal> {
 }
 
 /// Propagates a secret change to the workloads that use it. Returns a message for each effect.
-fn follow_all(
+fn propagate_change(
     state: &mut State,
-    difference: &Difference<'_>,
+    difference: &SecretChange<'_>,
     deferred: &BTreeSet<WorkloadName>,
 ) -> Vec<String> {
     let uses =
@@ -201,8 +205,10 @@ fn follow_all(
         }
         let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);
         for gone in ours.filter(|source| source.fingerprint(difference.new).is_none()) {
-            effects
-                .push(format!("workload/{name} keeps the last value of {}, which was removed", gone.reference()));
+            effects.push(format!(
+                "workload/{name} keeps the last value of {}, which was removed",
+                gone.reference()
+            ));
         }
         let present = state.template(name, workload.revision);
         let template = present.map(|present| difference.repinned(present, OnChange::Restart));
@@ -219,12 +225,12 @@ fn revise(state: &mut State, old: &Workload, template: Template) -> Option<Strin
         return None;
     }
     // A new revision of a job would start another run.
-    if old.spec.kind.ends() {
+    if old.spec.kind.is_job() {
         return Some(format!("workload/{name} will use the new values in its next run"));
     }
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     state.keep_template(name, revision, template.into());
-    put_revision(state, old, Workload { revision, etag, ..old.clone() }, Origin::Apply);
-    note(state, name, "Updated", format!("revision: {revision}, because a secret or config changed"));
+    put_revision(state, old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Apply);
+    record_event(state, name, "Updated", format!("revision: {revision}, because a secret or config changed"));
     Some(format!("workload/{name} updated to revision {revision}"))
 }

@@ -2,18 +2,18 @@
 
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
-use super::overtaken;
-use super::report::{end_all, void_targets};
+use super::report::{cancel_target_work, finish_all};
+use super::stale;
 use super::volumes;
-use crate::checkpoints::{Start, start};
+use crate::checkpoints::{StartSource, start_source};
 use crate::outcome::Reply;
-use crate::place::{Constraints, Needs, Room, When};
+use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, Epoch, NodeName, TaskId, WorkloadName};
-use dray_model::task::Observed;
-use dray_model::{Desired, Task, TaskPhase};
+use dray_model::task::TaskStatus;
+use dray_model::{DesiredState, Task, TaskPhase};
 use std::net::Ipv4Addr;
 
 pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> Result<Reply, Refusal> {
@@ -21,15 +21,15 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> Resul
     let revision = workload.revision;
     let id = TaskId { workload: name.clone(), slot };
     if !workload.wants(slot) || state.task(&id).is_some() {
-        return Err(overtaken(format!("slot {slot} of {name} needs a task")));
+        return Err(stale(format!("slot {slot} of {name} needs a task")));
     }
-    let ip = address(state)?;
+    let ip = allocate_ip(state)?;
     put_new(state, id, revision, ip, None);
     Ok(Reply::Done)
 }
 
 /// Allocates an IP address for a task.
-pub(super) fn address(state: &mut State) -> Result<Ipv4Addr, Refusal> {
+pub(super) fn allocate_ip(state: &mut State) -> Result<Ipv4Addr, Refusal> {
     let cidr = state.cidr();
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
     state.addresses_mut().allocate().ok_or_else(no_address)
@@ -50,14 +50,14 @@ pub(super) fn put_new(
         ip,
         node: None,
         epoch: Epoch(0),
-        desired: Desired::Run,
-        observed: Observed::pending(now_ms, ""),
+        desired: DesiredState::Run,
+        observed: TaskStatus::pending(now_ms, ""),
         migration: None,
         created_ms: now_ms,
         restore,
         suspended: None,
         paused: false,
-        migration_record: Default::default(),
+        migration_history: Default::default(),
         nominated_node: None,
     });
 }
@@ -68,36 +68,36 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     let name = &id.workload;
     let workload = state.workload(name).ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })?;
     if !state.is_waiting(&task) || task.suspended.is_some() {
-        return Err(overtaken(format!("task {id} is waiting for placement")));
+        return Err(stale(format!("task {id} is waiting for placement")));
     }
     let target = state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
-    let start = start(state, &task, workload);
-    let needs = Needs::to_start(state, id, &workload.spec, &start);
-    let unfit = |obstacle| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), obstacle };
-    let room = Room::new(state);
-    Constraints::new(&room, name, needs).check(&room, target, When::Now).map_err(unfit)?;
+    let start = start_source(state, &task, workload);
+    let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
+    let unfit = |blocker| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem: blocker };
+    let snapshot = ClusterSnapshot::new(state);
+    Constraints::new(&snapshot, name, needs).check(&snapshot, target, Horizon::Now).map_err(unfit)?;
 
     let restore = match &start {
-        Start::From(checkpoint) => Some(checkpoint.name.clone()),
-        Start::Afresh | Start::Instead { .. } => None,
+        StartSource::Checkpoint(checkpoint) => Some(checkpoint.name.clone()),
+        StartSource::Image | StartSource::ImageFallback { .. } => None,
     };
-    let instead = if let Start::Instead { why } = start { Some(why) } else { None };
+    let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
     let (revision, policy) = (workload.revision, workload.spec.node_loss());
     let template = workload.spec.template.clone();
-    let epoch = state.grants().next(id);
+    let epoch = state.epoch_grants().next(id);
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
     let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
     let preparing =
-        Observed { phase: TaskPhase::Preparing, restarts, ..Observed::pending(state.clock_ms(), "") };
-    state.grants_mut().give(id, epoch, policy);
-    void_targets(state, id);
+        TaskStatus { phase: TaskPhase::Preparing, restarts, ..TaskStatus::pending(state.clock_ms(), "") };
+    state.epoch_grants_mut().assign(id, epoch, policy);
+    cancel_target_work(state, id);
     volumes::place(state, id, &template, (node, epoch), restore.is_some());
     state.put_task(Task {
         revision,
         node: Some(node.clone()),
         epoch,
-        desired: Desired::Run,
+        desired: DesiredState::Run,
         observed: preparing,
         migration: None,
         restore: restore.clone(),
@@ -105,12 +105,30 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
         ..task
     });
     let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
-    note(state, Level::Info, id, "Placed", format!("on {node}, epoch {epoch}, revision {revision}{from}"));
+    record_event(
+        state,
+        EventLevel::Info,
+        id,
+        "Placed",
+        format!("on {node}, epoch {epoch}, revision {revision}{from}"),
+    );
     if let Some(lost) = lost {
-        note(state, Level::Warning, id, "Rescheduled", format!("restarting the task because {lost} is lost"));
+        record_event(
+            state,
+            EventLevel::Warning,
+            id,
+            "Rescheduled",
+            format!("restarting the task because {lost} is lost"),
+        );
     }
     if let Some(why) = instead {
-        note(state, Level::Warning, id, "NotRestored", format!("starting from the image instead of a checkpoint: {why}"));
+        record_event(
+            state,
+            EventLevel::Warning,
+            id,
+            "NotRestored",
+            format!("starting from the image instead of a checkpoint: {why}"),
+        );
     }
     Ok(Reply::Done)
 }
@@ -119,7 +137,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
 /// would get it rescheduled.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     if state.is_wanted(id) && state.is_done(&existing(state, id)?) {
-        return Err(overtaken(format!("task {id} has not completed")));
+        return Err(stale(format!("task {id} has not completed")));
     }
     stop(state, id)
 }
@@ -128,13 +146,13 @@ pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refu
 /// target see a single decision, and fails an in-progress checkpoint.
 pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
-    if task.desired == Desired::Stop {
-        return Err(overtaken(format!("task {id} is not being stopped")));
+    if task.desired == DesiredState::Stop {
+        return Err(stale(format!("task {id} is not being stopped")));
     }
     abort_of_task(state, &task, "the task is being stopped");
     fail_of_task(state, id, "the task is being stopped");
-    state.edit_task(id, |task| task.desired = Desired::Stop);
-    note(state, Level::Info, id, "Stopping", "stop requested".into());
+    state.edit_task(id, |task| task.desired = DesiredState::Stop);
+    record_event(state, EventLevel::Info, id, "Stopping", "stop requested".into());
     Ok(Reply::Done)
 }
 
@@ -142,11 +160,11 @@ pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
 pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
     if state.is_wanted(id) || !state.is_vacant(&task) {
-        return Err(overtaken(format!("task {id} is stopped and not needed")));
+        return Err(stale(format!("task {id} is stopped and not needed")));
     }
-    end_all(state, id);
+    finish_all(state, id);
     state.remove_task(id);
-    note(state, Level::Info, id, "Removed", format!("released IP address {}", task.ip));
+    record_event(state, EventLevel::Info, id, "Removed", format!("released IP address {}", task.ip));
     Ok(Reply::Done)
 }
 
@@ -154,6 +172,6 @@ fn existing(state: &State, id: &TaskId) -> Result<Task, Refusal> {
     state.task(id).cloned().ok_or_else(|| Refusal::UnknownTask { task: id.clone() })
 }
 
-fn note(state: &mut State, level: Level, id: &TaskId, reason: &str, message: String) {
+fn record_event(state: &mut State, level: EventLevel, id: &TaskId, reason: &str, message: String) {
     state.event(level, format!("task/{id}"), reason, message);
 }

@@ -4,12 +4,12 @@
 //! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
 
 use super::nodes::existing;
-use super::volumes::{free_number, note};
+use super::volumes::{free_number, record_event};
 use crate::command::Op;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, Volume, VolumeDir};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,8 +45,8 @@ pub(super) fn record(
         let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
         let number =
             *numbers.entry((first.task.clone(), arrival)).or_insert_with(|| free_number(state, &first.task));
-        let id = Some(first.left_behind(number)).filter(|id| state.volume(id).is_none());
-        let id = id.unwrap_or_else(|| first.left_behind(free_number(state, &first.task)));
+        let id = Some(first.detached(number)).filter(|id| state.volume(id).is_none());
+        let id = id.unwrap_or_else(|| first.detached(free_number(state, &first.task)));
         // The write time helps the user tell a volume from its replica. Clamp it so that a malicious node
         // can't make it unprintable.
         let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
@@ -55,7 +55,7 @@ pub(super) fn record(
             "found an unknown volume or replica on {node}, last written at {written}; check its contents before running \
              `clusterctl volume attach {id} {first}`"
         );
-        note(state, Severity::Warning, &id, "Found", message);
+        record_event(state, Severity::Warning, &id, "Found", message);
         let (node, created_ms) = (node.clone(), state.clock_ms());
         state.put_volume(Volume { used: true, ..Volume::new(id, node, dir, size_bytes, created_ms) });
     }
@@ -84,7 +84,8 @@ fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
     let replicas = volumes.records().values().flat_map(Volume::replicas);
     let replicas = replicas.filter(|replica| replica.node == *node).map(|replica| &replica.dir);
     let incoming = state.migrations().values().filter(|m| m.target == *node && m.is_undecided());
-    let incoming = incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.moved(m.id)));
+    let incoming =
+        incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.for_migration(m.id)));
     own.chain(replicas).chain(volumes.discarded_on(node)).cloned().chain(incoming).collect()
 }
 
@@ -97,7 +98,7 @@ mod tests {
     const HOSTILE: StoredVolume = StoredVolume { size_bytes: 1, modified_ms: u64::MAX };
 
     #[test]
-    fn unknown_volumes_are_recorded_once_under_a_name_that_no_task_uses() {
+    fn unknown_volumes_are_recorded_once_as_detached() {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
         let dir = |text: &str| text.parse::<VolumeDir>().unwrap();
         let id = "db-0/data".parse().unwrap();
@@ -117,13 +118,13 @@ mod tests {
         );
         assert_eq!(plan_record_volumes(&state, &node, &all), None);
         let events = format!("{:?}", state.events());
-        for said in ["last written at 1970-01-01T00:01:01.500Z", "volume attach db-0/data.1 db-0/data`"] {
-            assert!(events.contains(said), "{events}");
+        for expected in ["last written at 1970-01-01T00:01:01.500Z", "volume attach db-0/data.1 db-0/data`"] {
+            assert!(events.contains(expected), "{events}");
         }
     }
 
     #[test]
-    fn a_node_cannot_fill_the_state() {
+    fn unknown_volumes_are_limited_per_node() {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
         for round in 0..3 {
             let volumes =

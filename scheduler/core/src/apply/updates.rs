@@ -1,75 +1,83 @@
 //! Rolling updates: starting, completing, failing, pausing and rolling back revisions.
 
-use super::daemons::seat_all;
-use super::overtaken;
-use super::workloads::{check_etag, check_not_deleting, check_possible, existing, note, unchanged, updated};
+use super::daemons::reassign_slots;
+use super::stale;
+use super::workloads::{
+    check_etag, check_feasible, check_not_deleting, existing, record_event, unchanged, updated,
+};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::WorkloadName;
 use dray_model::spec::{Template, WorkloadSpec};
-use dray_model::task::Observed;
-use dray_model::update::{Failure, OnFailure, Order, Origin, REVISIONS_KEPT, Revision, Rollout};
+use dray_model::task::TaskStatus;
+use dray_model::update::{
+    OnFailure, REVISIONS_KEPT, Revision, RevisionOrigin, Rollout, TaskFailure, UpdateOrder,
+};
 use dray_model::{Task, TaskPhase, Workload};
 use std::sync::Arc;
 
 /// Stores a new revision of a workload, after a template change or a restart, and starts its rollout.
-pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
+pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
     let policy = new.spec.update;
-    let extra = if policy.order == Order::StartFirst { policy.parallelism } else { 0 };
+    let surge = if policy.order == UpdateOrder::StartFirst { policy.parallelism } else { 0 };
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
-    let rollout = rollout.map(|rollout| Rollout { extra, ..rollout });
+    let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
     let mut new = Workload { rollout, ..new };
     if new.revisions.is_empty() {
-        remember(&mut new, old.revision, Revision { created_ms: old.created_ms, ..of(old, Origin::Apply) });
+        add_to_history(
+            &mut new,
+            old.revision,
+            Revision { created_ms: old.created_ms, ..revision_of(old, RevisionOrigin::Apply) },
+        );
     }
-    let revision = Revision { created_ms: state.clock_ms(), ..of(&new, origin) };
+    let revision = Revision { created_ms: state.clock_ms(), ..revision_of(&new, origin) };
     let number = new.revision;
-    remember(&mut new, number, revision);
+    add_to_history(&mut new, number, revision);
     let (name, revision) = (new.name.clone(), new.revision);
     state.put_workload(new);
-    if origin != Origin::Restart {
-        relabel(state, &name, revision);
+    if origin != RevisionOrigin::Restart {
+        adopt_matching_tasks(state, &name, revision);
     }
 }
 
 /// Whether a task is ready or once was. A working task can become unready, for example while its database is
 /// down.
-fn has_worked(task: &Task) -> bool {
+fn has_been_ready(task: &Task) -> bool {
     // The start time comes from the node's clock, and the readiness transition time from the scheduler's.
-    const CLOCKS_DIFFER_MS: u64 = 2000;
-    let Observed { phase, since_ms, turned_ms, .. } = task.observed;
-    task.observed.is_ready() || (phase == TaskPhase::Running && turned_ms > since_ms + CLOCKS_DIFFER_MS)
+    const CLOCK_SKEW_MS: u64 = 2000;
+    let TaskStatus { phase, since_ms, last_transition_ms, .. } = task.observed;
+    task.observed.is_ready() || (phase == TaskPhase::Running && last_transition_ms > since_ms + CLOCK_SKEW_MS)
 }
 
 /// The rollout for a new revision, or `None` if no task has been ready, so there is nothing to disrupt. The
 /// rollback target is the last revision that worked; a rollback has no rollback target itself.
-fn rollout(state: &State, old: &Workload, origin: Origin) -> Option<Rollout> {
-    let works = |task: &Task| task.revision == old.revision && has_worked(task);
+fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
+    let works = |task: &Task| task.revision == old.revision && has_been_ready(task);
     let from = match (origin, old.rollout) {
-        (Origin::Rollback { .. }, _) => None,
-        (Origin::Apply | Origin::Restart | Origin::Undo { .. }, Some(unfinished)) => {
+        (RevisionOrigin::Rollback { .. }, _) => None,
+        (RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. }, Some(unfinished)) => {
             let failed = old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
             unfinished.from.or(Some(old.revision).filter(|_| !failed))
         }
-        (Origin::Apply | Origin::Restart | Origin::Undo { .. }, None) => {
+        (RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. }, None) => {
             state.tasks_of(&old.name).any(works).then_some(Some(old.revision))?
         }
     };
-    let from = from.filter(|from| origin != Origin::Undo { to: *from });
-    Some(Rollout { from, since_ms: state.clock_ms(), paused: false, extra: 0 })
+    let from = from.filter(|from| origin != RevisionOrigin::Undo { to: *from });
+    Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge: 0 })
 }
 
-fn of(workload: &Workload, origin: Origin) -> Revision {
+fn revision_of(workload: &Workload, origin: RevisionOrigin) -> Revision {
     let image = workload.spec.template.container().image.clone();
-    let companions = workload.spec.template.companions();
-    let companion_images = companions.map(|other| (other.name.clone(), other.image.clone())).collect();
-    Revision { created_ms: 0, origin, image, companion_images, failure: None }
+    let sidecars = workload.spec.template.secondary_containers();
+    let secondary_images = sidecars.map(|other| (other.name.clone(), other.image.clone())).collect();
+    Revision { created_ms: 0, origin, image, secondary_images, failure: None }
 }
 
 /// Adds a revision to the history and prunes the oldest ones, except the current rollback target.
-fn remember(workload: &mut Workload, number: u64, revision: Revision) {
+fn add_to_history(workload: &mut Workload, number: u64, revision: Revision) {
     let from = workload.rollout.and_then(|rollout| rollout.from);
     workload.revisions.insert(number, revision);
     while workload.revisions.len() > REVISIONS_KEPT {
@@ -80,17 +88,17 @@ fn remember(workload: &mut Workload, number: u64, revision: Revision) {
 
 /// Moves tasks whose template equals the new revision's to that revision instead of replacing them. A
 /// rollback thus keeps the tasks that the failed update didn't reach.
-fn relabel(state: &mut State, name: &WorkloadName, revision: u64) {
+fn adopt_matching_tasks(state: &mut State, name: &WorkloadName, revision: u64) {
     let Some(template) = state.template(name, revision).cloned() else { return };
     let same = |of: u64| of != revision && state.template(name, of).is_some_and(|other| *other == template);
-    let kept = state.tasks_of(name).filter(|task| may_go_on(task) && same(task.revision));
+    let kept = state.tasks_of(name).filter(|task| can_be_kept(task) && same(task.revision));
     for task in kept.map(|task| task.id.clone()).collect::<Vec<_>>() {
         state.edit_task(&task, |task| task.revision = revision);
     }
 }
 
 /// Whether a task may be kept across a revision change. A failed task is replaced instead.
-fn may_go_on(task: &Task) -> bool {
+fn can_be_kept(task: &Task) -> bool {
     match task.observed.phase {
         TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Running | TaskPhase::Stopping => true,
         TaskPhase::BackOff
@@ -102,10 +110,10 @@ fn may_go_on(task: &Task) -> bool {
 }
 
 /// Completes a rollout once all tasks run the new revision.
-pub(super) fn settle(state: &mut State, name: &WorkloadName, revision: u64) -> Result<Reply, Refusal> {
-    let workload = under_way(state, name, revision)?;
+pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) -> Result<Reply, Refusal> {
+    let workload = active_rollout(state, name, revision)?;
     state.put_workload(Workload { rollout: None, ..workload });
-    note(state, name, "UpToDate", format!("all tasks run revision {revision}"));
+    record_event(state, name, "UpToDate", format!("all tasks run revision {revision}"));
     Ok(Reply::Done)
 }
 
@@ -114,9 +122,9 @@ pub(super) fn fail(
     state: &mut State,
     name: &WorkloadName,
     revision: u64,
-    failure: &Failure,
+    failure: &TaskFailure,
 ) -> Result<Reply, Refusal> {
-    let mut workload = under_way(state, name, revision)?;
+    let mut workload = active_rollout(state, name, revision)?;
     if let Some(known) = workload.revisions.get_mut(&revision) {
         known.failure = Some(failure.clone());
     }
@@ -126,7 +134,7 @@ pub(super) fn fail(
     // A restart doesn't change the template, so the previous revision would fail in the same way.
     let template = back.and_then(|from| Some((from, state.template(name, from).cloned()?)));
     let template = template.filter(|(_, template)| Some(template) != present);
-    let what = format!("revision {revision} failed: {}: {}", failure.task, failure.why);
+    let what = format!("revision {revision} failed: {}: {}", failure.task, failure.reason);
     let Some((to, template)) = template else {
         let rollout = workload.rollout.map(|rollout| Rollout { paused: true, ..rollout });
         state.put_workload(Workload { rollout, ..workload });
@@ -134,7 +142,7 @@ pub(super) fn fail(
         return Ok(Reply::Done);
     };
     warn(state, name, "RolledBack", format!("{what}; rolling back to revision {to}"));
-    go_back(state, &workload, (to, template), Origin::Rollback { to });
+    roll_back(state, &workload, (to, template), RevisionOrigin::Rollback { to });
     Ok(Reply::Done)
 }
 
@@ -151,37 +159,41 @@ pub(super) fn undo(
     let present = old.revisions.get(&old.revision).map(|known| known.origin);
     let to = match (to, present) {
         (Some(to), _) => to,
-        (None, Some(Origin::Rollback { to })) => return Err(Refusal::IsBack { name: name.clone(), to }),
-        (None, _) => state.way_back(&old).ok_or_else(|| Refusal::NothingToUndo { name: name.clone() })?,
+        (None, Some(RevisionOrigin::Rollback { to })) => {
+            return Err(Refusal::AlreadyRolledBack { name: name.clone(), to });
+        }
+        (None, _) => {
+            state.rollback_revision(&old).ok_or_else(|| Refusal::NothingToUndo { name: name.clone() })?
+        }
     };
     let is_earlier = to != old.revision && old.revisions.contains_key(&to);
     let template = state.template(name, to).cloned().filter(|_| is_earlier);
     let template = template.ok_or_else(|| Refusal::NoSuchRevision { name: name.clone(), to })?;
-    check_possible(state, &template)?;
-    go_back(state, &old, (to, template), Origin::Undo { to });
+    check_feasible(state, &template)?;
+    roll_back(state, &old, (to, template), RevisionOrigin::Undo { to });
     let revision = old.revision + 1;
-    note(state, name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
+    record_event(state, name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
     Ok(updated(old.spec, Vec::new()))
 }
 
 /// Creates a new revision that equals an earlier one, including its image digests.
-fn go_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>), origin: Origin) {
+fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>), origin: RevisionOrigin) {
     let revision = old.revision + 1;
     let mut template = pinned.without_pins();
     if let Some(known) = old.revisions.get(&to) {
         for container in &mut template.containers {
-            container.image.clone_from(known.companion_images.get(&container.name).unwrap_or(&known.image));
+            container.image.clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
         }
     }
     state.keep_template(&old.name, revision, pinned);
     let spec = WorkloadSpec { template, ..old.spec.clone() };
     let etag = state.applied().to_string();
     put_revision(state, old, Workload { spec, revision, etag, ..old.clone() }, origin);
-    seat_all(state);
+    reassign_slots(state);
 }
 
 /// Pauses or resumes a rolling update.
-pub(super) fn hold(state: &mut State, name: &WorkloadName, paused: bool) -> Result<Reply, Refusal> {
+pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     check_not_deleting(&old)?;
     let rollout = old.rollout.ok_or_else(|| Refusal::NoUpdate { name: name.clone() })?;
@@ -196,20 +208,20 @@ pub(super) fn hold(state: &mut State, name: &WorkloadName, paused: bool) -> Resu
         ..old.clone()
     });
     let reason = if paused { "UpdatePaused" } else { "UpdateResumed" };
-    note(state, name, reason, format!("revision: {}", old.revision));
+    record_event(state, name, reason, format!("revision: {}", old.revision));
     Ok(updated(old.spec, Vec::new()))
 }
 
 /// Returns the workload if its rollout to `revision` is in progress and not paused.
-fn under_way(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
+fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
     let workload = existing(state, name)?;
-    let goes_on = workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);
-    match goes_on && !workload.deleting {
+    let is_active = workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);
+    match is_active && !workload.deleting {
         true => Ok(workload),
-        false => Err(overtaken(format!("workload {name} is being updated to revision {revision}"))),
+        false => Err(stale(format!("workload {name} is being updated to revision {revision}"))),
     }
 }
 
 fn warn(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
-    state.event(Level::Warning, format!("workload/{name}"), reason, message);
+    state.event(EventLevel::Warning, format!("workload/{name}"), reason, message);
 }

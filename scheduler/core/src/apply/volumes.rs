@@ -7,18 +7,18 @@
 //!                   '-> detached: the slot continues without it; it is kept under another name
 //! ```
 
-use super::copies::{discard_replicas, open_for_writing};
-use super::failover::{follow_task, go_on};
-use super::growth::grown;
+use super::failover::{follow_task, recover_volumes};
+use super::volume_expansion::expanded;
+use super::volume_replicas::{discard_replicas, open_for_writing};
 use crate::command::ImportedVolume;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::State;
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::spec::Template;
-use dray_model::task::Desired;
+use dray_model::task::DesiredState;
 use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,15 +31,15 @@ pub(super) fn place(
     task: &TaskId,
     template: &Template,
     (node, epoch): (&NodeName, Epoch),
-    anew: bool,
+    from_checkpoint: bool,
 ) {
     if !template.has_volumes() {
         return;
     }
-    let old = state.volumes().of_slot(task).filter(|volume| anew || volume.node != *node);
+    let old = state.volumes().of_slot(task).filter(|volume| from_checkpoint || volume.node != *node);
     let old = old.cloned().collect();
-    begin_anew(state, old);
-    make_missing(state, task, template, node, epoch);
+    detach_with_warning(state, old);
+    ensure_volumes(state, task, template, node, epoch);
     let project =
         state.workload(&task.workload).and_then(|workload| workload.labels.get(PROJECT_LABEL)).cloned();
     for volume in state.volumes().of_slot(task).cloned().collect::<Vec<_>>() {
@@ -49,32 +49,34 @@ pub(super) fn place(
 
 /// Records the template's volumes that the slot doesn't have yet, and expands existing ones to the requested
 /// size.
-fn make_missing(state: &mut State, task: &TaskId, template: &Template, node: &NodeName, epoch: Epoch) {
+fn ensure_volumes(state: &mut State, task: &TaskId, template: &Template, node: &NodeName, epoch: Epoch) {
     for wanted in template.volumes() {
         let id = VolumeId { task: task.clone(), name: wanted.name.clone() };
         let volume = state.volume(&id).cloned().unwrap_or_else(|| {
             let dir = VolumeDir::new(&id, state.clock_ms(), epoch);
             Volume::new(id, node.clone(), dir, wanted.size.0, state.clock_ms())
         });
-        state.put_volume(grown(volume, wanted));
+        state.put_volume(expanded(volume, wanted));
     }
 }
 
 /// Detaches a slot's volumes so that it starts with new ones, and emits a warning for each.
-pub(super) fn begin_anew(state: &mut State, volumes: Vec<Volume>) {
-    for (Volume { id, node, .. }, kept) in volumes.iter().zip(leave_behind(state, volumes.clone())) {
-        let message =
-            format!("volume {} of {} is recreated; its previous data is kept on {node} as volume {kept}", id.name, id.task);
-        note(state, Severity::Warning, id, "Detached", message);
+pub(super) fn detach_with_warning(state: &mut State, volumes: Vec<Volume>) {
+    for (Volume { id, node, .. }, kept) in volumes.iter().zip(detach(state, volumes.clone())) {
+        let message = format!(
+            "volume {} of {} is recreated; its previous data is kept on {node} as volume {kept}",
+            id.name, id.task
+        );
+        record_event(state, Severity::Warning, id, "Detached", message);
     }
 }
 
 /// Detaches volumes of one slot by renaming them with the next free number. They are no longer replicated.
 /// Returns their new names.
-pub(super) fn leave_behind(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
+pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     let Some(first) = volumes.first() else { return Vec::new() };
     let number = free_number(state, &first.id.task);
-    let rename = |volume: Volume| Volume { id: volume.id.left_behind(number), destination: None, ..volume };
+    let rename = |volume: Volume| Volume { id: volume.id.detached(number), destination: None, ..volume };
     volumes.iter().for_each(|volume| state.remove_volume(&volume.id));
     let volumes: Vec<Volume> = volumes.into_iter().map(rename).collect();
     let names = volumes.iter().map(|volume| volume.id.clone()).collect();
@@ -88,7 +90,7 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
         let is_lost = !state.is_ready(&volume.node);
-        let replicas = [&mut volume.copy, &mut volume.retired_replica];
+        let replicas = [&mut volume.replica, &mut volume.retired_replica];
         for replica in replicas
             .map(|replica| replica.take_if(|one| is_lost && one.at_ms.is_some()))
             .into_iter()
@@ -106,8 +108,8 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     for snapshot in rescued.into_values() {
         let number = free_number(state, &snapshot[0].id.task);
         for volume in snapshot {
-            let (id, node) = (volume.id.left_behind(number), &volume.node);
-            note(
+            let (id, node) = (volume.id.detached(number), &volume.node);
+            record_event(
                 state,
                 Severity::Info,
                 &id,
@@ -128,13 +130,13 @@ pub(super) fn free_number(state: &State, slot: &TaskId) -> u32 {
 
 /// Moves a task's volumes to the target node when its migration commits.
 pub(super) fn commit(state: &mut State, migration: &Migration) {
-    follow_task(state, &migration.task, &migration.target, |dir| dir.moved(migration.id));
+    follow_task(state, &migration.task, &migration.target, |dir| dir.for_migration(migration.id));
 }
 
 /// Discards the volume data that the target of an aborted migration has received.
 pub(super) fn abort(state: &mut State, migration: &Migration) {
     let carried = state.carried_volumes(&migration.task);
-    for dir in carried.map(|volume| volume.dir.moved(migration.id)).collect::<Vec<_>>() {
+    for dir in carried.map(|volume| volume.dir.for_migration(migration.id)).collect::<Vec<_>>() {
         state.discard_volume(&migration.target, dir);
     }
 }
@@ -149,7 +151,7 @@ pub(super) fn observe(state: &mut State, task: &TaskId) {
 fn has_run(task: &Task) -> bool {
     match task.observed.phase {
         // The phase may be stale while a task is being stopped.
-        TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited => task.desired == Desired::Run,
+        TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited => task.desired == DesiredState::Run,
         // In these phases, the task counts as having run only if its node reported so earlier.
         TaskPhase::Pending
         | TaskPhase::Preparing
@@ -187,7 +189,7 @@ fn remove(state: &mut State, volume: Volume) {
     let volume = discard_replicas(state, volume);
     state.discard_volume(&volume.node, volume.dir.clone());
     state.remove_volume(&volume.id);
-    note(
+    record_event(
         state,
         Severity::Info,
         &volume.id,
@@ -209,17 +211,17 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     state.forget_discarded_volumes(node);
     for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
-        match volumes[0].id.is_left_behind() {
+        match volumes[0].id.is_detached() {
             true => put_without_replicas(state, volumes),
             // The task may have kept writing, cut off from the cluster, until the machine was shut down.
-            false => go_on(state, &volumes[0].id.task, state.clock_ms()),
+            false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
         }
     }
     let is_concerned = |volume: &&Volume| {
         volume.replicas().any(|replica| replica.node == *node) || volume.destination.as_ref() == Some(node)
     };
     for mut volume in state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>() {
-        volume.copy.take_if(|replica| replica.node == *node);
+        volume.replica.take_if(|replica| replica.node == *node);
         volume.retired_replica.take_if(|replica| replica.node == *node);
         volume.destination.take_if(|destination| destination == node);
         state.put_volume(volume);
@@ -246,8 +248,8 @@ pub(super) fn import(
     };
     let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
     for ImportedVolume { id, dir, size_bytes } in imported {
-        let id = number.map_or_else(|| id.clone(), |number| id.left_behind(number));
-        note(state, Severity::Info, &id, "Imported", format!("volume imported on {node}"));
+        let id = number.map_or_else(|| id.clone(), |number| id.detached(number));
+        record_event(state, Severity::Info, &id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
         state.put_volume(Volume { used: true, ..volume });
     }
@@ -259,7 +261,7 @@ pub(super) fn import(
 /// different name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
-    let is_whole = id.is_left_behind() && id.base_name() == to.name;
+    let is_whole = id.is_detached() && id.base_name() == to.name;
     let target = |volume: &Volume| match is_whole {
         true => VolumeId { task: to.task.clone(), name: volume.id.base_name().to_owned() },
         false => to.clone(),
@@ -267,18 +269,18 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<
     let members = group.volumes().filter(|volume| is_whole || volume.id == *id);
     let swaps: Vec<(Volume, VolumeId)> = members.map(|volume| (volume.clone(), target(volume))).collect();
     check_attach(state, &swaps)?;
-    if id == to || to.is_left_behind() {
-        return Err(Refusal::NoSlot { id: to.clone() });
+    if id == to || to.is_detached() {
+        return Err(Refusal::InvalidAttachTarget { id: to.clone() });
     }
     let mut replaced = Vec::new();
     for (volume, to) in swaps {
         state.remove_volume(&volume.id);
         replaced
             .extend(state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }));
-        note(state, Severity::Info, &to, "Attached", format!("attached from {}", volume.id));
+        record_event(state, Severity::Info, &to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
-    match id.is_left_behind() {
+    match id.is_detached() {
         true => put_without_replicas(state, replaced),
         false => replaced.into_iter().for_each(|volume| state.put_volume(volume)),
     }
@@ -304,11 +306,11 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
             );
             return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });
         }
-        let back = present.filter(|_| !volume.id.is_left_behind()).map(|present| (present, &volume.id));
+        let back = present.filter(|_| !volume.id.is_detached()).map(|present| (present, &volume.id));
         for (arriving, name) in [(volume, to)].into_iter().chain(back) {
             let mut others = state.volumes().of_slot(&name.task).filter(|other| !is_swapped(other));
             if let Some(other) = others.find(|other| other.node != arriving.node) {
-                return Err(Refusal::VolumesApart {
+                return Err(Refusal::VolumesOnDifferentNodes {
                     id: arriving.id.clone(),
                     node: arriving.node.clone(),
                     other: other.id.clone().into(),
@@ -325,6 +327,6 @@ pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<Volu
     Ok(VolumeGroup::of(state, volume))
 }
 
-pub(super) fn note(state: &mut State, level: Severity, id: &VolumeId, reason: &str, message: String) {
+pub(super) fn record_event(state: &mut State, level: Severity, id: &VolumeId, reason: &str, message: String) {
     state.event(level, format!("volume/{id}"), reason, message);
 }

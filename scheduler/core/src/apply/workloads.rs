@@ -1,23 +1,23 @@
 //! Creates, updates, scales, restarts and deletes workloads.
 
 use super::checkpoints::forget_failed;
-use super::daemons::{seat_all, seats};
-use super::difference::changed_fields;
-use super::growth;
+use super::daemons::{assign_slots, reassign_slots};
 use super::jobs::put_run;
 use super::network;
 use super::secrets;
+use super::spec_diff::changed_fields;
 use super::updates::put_revision;
+use super::volume_expansion;
 use super::volumes;
 use crate::outcome::{Reply, WorkloadChange};
-use crate::place::{Needs, check_room, rule_warnings, shortage};
+use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
-use dray_model::update::Origin;
+use dray_model::update::RevisionOrigin;
 use dray_model::validate::{Violation, violations};
 use dray_model::{Node, Volume, VolumeId, Workload};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,8 +87,8 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>
     check_etag(name, Some(&old), etag)?;
     check_not_deleting(&old)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
-    put_next(state, &old, Workload { revision, etag, ..old.clone() }, Origin::Restart);
-    note(state, name, "Restarting", format!("revision: {revision}"));
+    put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
+    record_event(state, name, "Restarting", format!("revision: {revision}"));
     Ok(updated(old.spec, Vec::new()))
 }
 
@@ -108,7 +108,7 @@ pub(super) fn delete(
     }
     let etag = state.applied().to_string();
     state.put_workload(Workload { deleting: true, discards_volumes, etag, ..old.clone() });
-    note(state, name, "Deleting", "stopping all tasks".into());
+    record_event(state, name, "Deleting", "stopping all tasks".into());
     Ok(updated(old.spec, Vec::new()))
 }
 
@@ -116,14 +116,14 @@ pub(super) fn delete(
 pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     if !old.deleting || state.tasks_of(name).next().is_some() {
-        return Err(Refusal::Overtaken { what: format!("workload {name} is deleted and has no tasks") });
+        return Err(Refusal::Stale { what: format!("workload {name} is deleted and has no tasks") });
     }
     state.remove_workload(name);
     forget_failed(state, name);
     if old.discards_volumes {
         volumes::delete_of(state, name);
     }
-    note(state, name, "Deleted", "workload removed".into());
+    record_event(state, name, "Deleted", "workload removed".into());
     Ok(Reply::Done)
 }
 
@@ -133,7 +133,7 @@ fn create(
     labels: &Labels,
     spec: &WorkloadSpec,
 ) -> Result<Reply, Refusal> {
-    check_possible(state, &spec.template)?;
+    check_feasible(state, &spec.template)?;
     network::check_name(name)?;
     network::check_ports(state, name, spec)?;
     let warnings = warnings(state, name, None, spec);
@@ -149,7 +149,7 @@ pub(super) fn check_new(
     spec: &WorkloadSpec,
 ) -> Result<(), Refusal> {
     check_fields(name, labels, spec)?;
-    check_possible(state, &spec.template)
+    check_feasible(state, &spec.template)
 }
 
 /// Stores a new workload at revision 1.
@@ -165,29 +165,29 @@ pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, s
         discards_volumes: false,
         rollout: None,
         revisions: BTreeMap::new(),
-        seats: BTreeMap::new(),
+        daemon_slots: BTreeMap::new(),
         runs: BTreeMap::new(),
         scheduled_ms: if spec.cron.is_some() { state.clock_ms() } else { 0 },
-        service_ip: network::service_address(state, name, spec),
+        service_ip: network::allocate_service_ip(state, name, spec),
     };
     match spec.kind {
         WorkloadKind::Service | WorkloadKind::Cron => state.put_workload(workload),
         WorkloadKind::Daemon => {
-            let seats = seats(state, &workload);
-            state.put_workload(Workload { seats, ..workload });
+            let daemon_slots = assign_slots(state, &workload);
+            state.put_workload(Workload { daemon_slots, ..workload });
         }
         WorkloadKind::Job => put_run(state, workload),
     }
-    note(state, name, "Created", amount(spec));
+    record_event(state, name, "Created", describe_scale(spec));
 }
 
 /// Stores a workload's next revision. For a job, this starts a new run.
-fn put_next(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
-    if new.spec.kind.ends() { put_run(state, new) } else { put_revision(state, old, new, origin) }
+fn put_next(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
+    if new.spec.kind.is_job() { put_run(state, new) } else { put_revision(state, old, new, origin) }
 }
 
 /// Describes a workload's task count or schedule for an event message.
-fn amount(spec: &WorkloadSpec) -> String {
+fn describe_scale(spec: &WorkloadSpec) -> String {
     match (spec.kind, &spec.cron) {
         (WorkloadKind::Service, _) => format!("replicas: {}", spec.replicas),
         (WorkloadKind::Daemon, _) => "one task per eligible node".into(),
@@ -198,8 +198,8 @@ fn amount(spec: &WorkloadSpec) -> String {
 
 /// Whether a workload has failed or has tasks that finished for good. If so, a change of limits or restart
 /// policy creates a new revision instead of being applied in place.
-fn has_given_up(state: &State, old: &Workload) -> bool {
-    if old.spec.kind.ends() {
+fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
+    if old.spec.kind.is_job() {
         return old.run().is_some_and(|run| run.failure.is_some());
     }
     let failed = old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
@@ -208,22 +208,23 @@ fn has_given_up(state: &State, old: &Workload) -> bool {
 
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> Result<Reply, Refusal> {
     let is_other = old.spec.template != spec.template;
-    let goes_on = old.spec.template.goes_on_as(&spec.template) && !has_given_up(state, &old);
-    let (retemplated, adjusted) = (is_other && !goes_on, is_other && goes_on);
+    let in_place =
+        old.spec.template.can_update_in_place(&spec.template) && !has_failed_or_finished(state, &old);
+    let (retemplated, adjusted) = (is_other && !in_place, is_other && in_place);
     if retemplated || adjusted {
-        check_possible(state, &spec.template)?;
+        check_feasible(state, &spec.template)?;
     }
     if adjusted {
-        growth::check(state, &old, &spec.template)?;
+        volume_expansion::check(state, &old, &spec.template)?;
     }
     network::check_ports(state, &old.name, &spec)?;
     let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
-    let begins = retemplated && spec.kind != WorkloadKind::Cron;
-    let revision = if begins { old.revision + 1 } else { old.revision };
-    let message = match begins {
-        true => format!("revision: {revision}, {}", amount(&spec)),
-        false => amount(&spec),
+    let is_new_revision = retemplated && spec.kind != WorkloadKind::Cron;
+    let revision = if is_new_revision { old.revision + 1 } else { old.revision };
+    let message = match is_new_revision {
+        true => format!("revision: {revision}, {}", describe_scale(&spec)),
+        false => describe_scale(&spec),
     };
     let is_rescheduled = old.spec.cron != spec.cron;
     let scheduled_ms = if is_rescheduled { state.clock_ms() } else { old.scheduled_ms };
@@ -231,30 +232,38 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     let new = Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() };
     let message = format!("{message}; changed: {}", changed_fields(&old, &new).join(", "));
     if adjusted {
-        state.adjust_template(&old.name, revision, &new.spec.template);
-        growth::grow_all(state, &old, &new.spec.template);
+        state.update_template_in_place(&old.name, revision, &new.spec.template);
+        volume_expansion::expand_all(state, &old, &new.spec.template);
     }
-    match begins {
-        true => put_next(state, &old, new, Origin::Apply),
+    match is_new_revision {
+        true => put_next(state, &old, new, RevisionOrigin::Apply),
         false => state.put_workload(new),
     }
-    seat_all(state);
-    note(state, &old.name, "Updated", message);
+    reassign_slots(state);
+    record_event(state, &old.name, "Updated", message);
     if adjusted {
-        note(state, &old.name, "UpdatedInPlace", "applied the new values to the running tasks".into());
-        warnings.extend(overfull(state, &old.name));
+        record_event(
+            state,
+            &old.name,
+            "UpdatedInPlace",
+            "applied the new values to the running tasks".into(),
+        );
+        warnings.extend(overcommit_warning(state, &old.name));
     }
     Ok(updated(old.spec, warnings))
 }
 
 /// Returns a warning if an in-place resource increase has overcommitted any of the workload's nodes.
-fn overfull(state: &State, name: &WorkloadName) -> Option<String> {
+fn overcommit_warning(state: &State, name: &WorkloadName) -> Option<String> {
     let nodes: BTreeSet<&NodeName> = state.tasks_of(name).filter_map(|task| task.node.as_ref()).collect();
-    let is_overfull = |node: &&Node| check_room(state.used(&node.name), node.about.room()).is_err();
+    let is_overfull = |node: &&Node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err();
     let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
-        format!("nodes are now overcommitted: {}; use `clusterctl migrate` to move tasks off them", names.join(", "))
+        format!(
+            "nodes are now overcommitted: {}; use `clusterctl migrate` to move tasks off them",
+            names.join(", ")
+        )
     })
 }
 
@@ -270,8 +279,12 @@ fn check_same_kind(old: &WorkloadSpec, new: &WorkloadSpec) -> Result<(), Refusal
 fn check_scales(workload: &Workload) -> Result<(), Refusal> {
     let problem = match workload.spec.kind {
         WorkloadKind::Service => return Ok(()),
-        WorkloadKind::Daemon => "a daemon can't be scaled: it runs one task per eligible node; change its `nodeSelector` instead",
-        WorkloadKind::Job | WorkloadKind::Cron => "a job can't be scaled; set `job: { completions: ... }` in its manifest instead",
+        WorkloadKind::Daemon => {
+            "a daemon can't be scaled: it runs one task per eligible node; change its `nodeSelector` instead"
+        }
+        WorkloadKind::Job | WorkloadKind::Cron => {
+            "a job can't be scaled; set `job: { completions: ... }` in its manifest instead"
+        }
     };
     let (field, problem) = ("spec.replicas".into(), problem.into());
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
@@ -285,18 +298,18 @@ fn warnings(
     new: &WorkloadSpec,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    let is_another = |old: &WorkloadSpec| !old.template.goes_on_as(&new.template);
+    let is_another = |old: &WorkloadSpec| !old.template.can_update_in_place(&new.template);
     let grows = old.is_none_or(|old| is_another(old) || old.replicas < new.replicas);
     if grows && new.replicas > 0 {
-        warnings.extend(shortage(state, name, new, old.is_some_and(is_another)));
+        warnings.extend(capacity_warning(state, name, new, old.is_some_and(is_another)));
     }
     warnings.extend(rule_warnings(state, name, new));
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secrets::warnings(old, new));
     if old.is_none() {
-        warnings.extend(network::shadow(state, name));
+        warnings.extend(network::shadowing_warning(state, name));
     }
-    warnings.extend(network::strangers(state, name, new));
+    warnings.extend(network::unknown_peers_warning(state, name, new));
     if old.is_some_and(|old| old.node_loss() != new.node_loss()) {
         warnings.push(
             "the new onNodeLoss policy applies to each task from its next placement or migration; \
@@ -327,8 +340,9 @@ fn volume_warnings(
     let before = old.map_or(0, |old| old.replicas);
     let mut warnings = Vec::new();
     if let Some(kept) = volumes_of(state, name, new.replicas..before, |_| true) {
-        warnings
-            .push(format!("keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer need"));
+        warnings.push(format!(
+            "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer need"
+        ));
     }
     let mounted = |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
     if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
@@ -339,7 +353,7 @@ fn volume_warnings(
     if let Some(left_out) = left_out.filter(|_| changed) {
         warnings.push(format!("keeping {left_out}, which this template doesn't mount"));
     }
-    let news = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
+    let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
     if let Some(single) =
         new.template.volumes().find(|volume| changed && is_replicated && volume.replicas < 2)
@@ -350,7 +364,7 @@ fn volume_warnings(
         ));
     }
     let has_single = new.template.has_volumes() && !is_replicated;
-    if news && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
+    if policy_changed && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
             "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds restarts on another node with empty \
              volumes; its old data stays on the lost node (see `clusterctl get volumes`)"
@@ -428,7 +442,7 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
 
 /// Refuses a template that couldn't run on any node. In a cluster without nodes, the image and size checks
 /// are skipped and the tasks stay pending.
-pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), Refusal> {
+pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), Refusal> {
     secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
         return Ok(());
@@ -443,7 +457,7 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     else {
         return Ok(());
     };
-    let known = state.images().values().filter(|image| !image.is_former());
+    let known = state.images().values().filter(|image| !image.is_superseded());
     let known: Vec<&str> = known.map(|image| image.reference.as_str()).take(5).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
     let problem = format!(
@@ -456,10 +470,10 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
 
 /// Refuses a template that wouldn't fit on any node, even an empty one.
 fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
-    let needs = Needs::of_template(template).amounts;
+    let needs = TaskRequirements::of_template(template).amounts;
     let mut lacks = Vec::new();
     for node in state.nodes().values() {
-        match check_room(needs, node.about.room()) {
+        match check_capacity(needs, node.info.allocatable()) {
             Ok(()) => return Ok(()),
             Err(lack) => lacks.push((lack, &node.name)),
         }
@@ -485,6 +499,6 @@ pub(super) fn updated(previous: WorkloadSpec, warnings: Vec<String>) -> Reply {
     Reply::Workload { change: WorkloadChange::Updated, previous: Some(Box::new(previous)), warnings }
 }
 
-pub(super) fn note(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
-    state.event(Level::Info, format!("workload/{name}"), reason, message);
+pub(super) fn record_event(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
+    state.event(EventLevel::Info, format!("workload/{name}"), reason, message);
 }

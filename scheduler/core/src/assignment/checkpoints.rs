@@ -1,8 +1,8 @@
 //! Computes which checkpoints each node must take, and which checkpoint files it must keep.
 
-use crate::checkpoints::wanted;
+use crate::checkpoints::desired_holders;
 use crate::state::State;
-use dray_model::assignment::{CheckpointAssignment, Duty};
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::{Checkpoint, CheckpointPhase};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,32 +10,32 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The checkpoint assignments of all nodes. Computed for all nodes at once because incremental checkpoints
 /// depend on their bases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Duties(BTreeMap<NodeName, BTreeMap<CheckpointName, CheckpointAssignment>>);
+pub struct CheckpointAssignments(BTreeMap<NodeName, BTreeMap<CheckpointName, CheckpointAssignment>>);
 
-impl Duties {
+impl CheckpointAssignments {
     /// Computes the checkpoint assignments from the state.
-    pub fn of(state: &State) -> Duties {
+    pub fn of(state: &State) -> CheckpointAssignments {
         let keepers = keepers(state);
-        let mut duties = Duties::default();
+        let mut assignments = CheckpointAssignments::default();
         for checkpoint in state.checkpoints().values() {
             let readers = keepers.get(&checkpoint.name);
             let taker = std::iter::once(&checkpoint.node);
             let nodes: BTreeSet<&NodeName> = readers.into_iter().flatten().copied().chain(taker).collect();
-            let assignment = |duty| CheckpointAssignment {
+            let assignment = |action| CheckpointAssignment {
                 checkpoint: checkpoint.name.clone(),
                 subject: checkpoint.subject.clone(),
-                duty,
+                action,
                 holders: addresses(state, checkpoint),
                 readers: readers.into_iter().flatten().map(|name| (*name).clone()).collect(),
             };
             for node in nodes {
-                if let Some(duty) = duty(checkpoint, node, readers) {
-                    let of_node = duties.0.entry(node.clone()).or_default();
-                    of_node.insert(checkpoint.name.clone(), assignment(duty));
+                if let Some(action) = action_for(checkpoint, node, readers) {
+                    let of_node = assignments.0.entry(node.clone()).or_default();
+                    of_node.insert(checkpoint.name.clone(), assignment(action));
                 }
             }
         }
-        duties
+        assignments
     }
 
     /// The checkpoint assignments of one node.
@@ -44,22 +44,29 @@ impl Duties {
     }
 
     /// The nodes whose checkpoint assignments differ from those in `before`.
-    pub fn changed_since<'a>(&'a self, before: &'a Duties) -> impl Iterator<Item = &'a NodeName> {
+    pub fn changed_since<'a>(
+        &'a self,
+        before: &'a CheckpointAssignments,
+    ) -> impl Iterator<Item = &'a NodeName> {
         let nodes: BTreeSet<&NodeName> = self.0.keys().chain(before.0.keys()).collect();
         nodes.into_iter().filter(|node| self.0.get(*node) != before.0.get(*node))
     }
 }
 
-fn duty(checkpoint: &Checkpoint, node: &NodeName, keepers: Option<&BTreeSet<&NodeName>>) -> Option<Duty> {
+fn action_for(
+    checkpoint: &Checkpoint,
+    node: &NodeName,
+    keepers: Option<&BTreeSet<&NodeName>>,
+) -> Option<CheckpointAction> {
     match checkpoint.phase {
-        CheckpointPhase::Taking => (checkpoint.node == *node).then_some(Duty::Take {
+        CheckpointPhase::Taking => (checkpoint.node == *node).then_some(CheckpointAction::Take {
             epoch: checkpoint.epoch,
             leave_running: checkpoint.leave_running,
-            terms: checkpoint.terms,
+            params: checkpoint.params,
             deadline_ms: checkpoint.deadline_ms,
         }),
         CheckpointPhase::Ready => {
-            keepers?.contains(node).then_some(Duty::Keep { file: checkpoint.file.clone()? })
+            keepers?.contains(node).then_some(CheckpointAction::Keep { file: checkpoint.file.clone()? })
         }
         CheckpointPhase::Failed => None,
     }
@@ -67,13 +74,13 @@ fn duty(checkpoint: &Checkpoint, node: &NodeName, keepers: Option<&BTreeSet<&Nod
 
 fn addresses(state: &State, checkpoint: &Checkpoint) -> Vec<std::net::SocketAddr> {
     let holders = checkpoint.holders.iter().filter_map(|name| state.node(name));
-    holders.map(|node| node.about.peer_address).collect()
+    holders.map(|node| node.info.peer_address).collect()
 }
 
 /// The nodes that must keep each checkpoint file: its desired holders, plus current holders that haven't been
 /// released.
 fn keepers(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
-    let mut keepers = wanted(state);
+    let mut keepers = desired_holders(state);
     for (name, nodes) in &mut keepers {
         nodes.extend(state.checkpoint(name).into_iter().flat_map(|checkpoint| &checkpoint.holders));
     }

@@ -3,7 +3,7 @@
 
 use super::relief::cores;
 use crate::command::Op;
-use crate::load::Loads;
+use crate::load::ClusterLoad;
 use crate::state::State;
 use dray_model::placement::Autoscaling;
 use dray_model::usage::millis;
@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 /// startup.
 const WARM_UP_MS: u64 = 60_000;
 /// Time after which a task counts as warmed up, even if overload makes its readiness flap.
-const START_MAX_MS: u64 = 300_000;
+const STARTUP_MAX_MS: u64 = 300_000;
 /// Cap on one task's usage, as a multiple of the target, so that one runaway task or malicious node can't
 /// scale a service on its own.
-const SHARE_MAX: u64 = 4;
+const TASK_USAGE_FACTOR_MAX: u64 = 4;
 /// How far the mean usage may deviate from the target without scaling, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 
@@ -26,12 +26,12 @@ const TOLERANCE_PERCENT: u64 = 10;
 pub(super) struct Autoscaler {
     /// For each workload waiting to scale down: when the delay started, and the highest desired replica count
     /// since.
-    low: BTreeMap<WorkloadName, (u64, u32)>,
+    scale_downs: BTreeMap<WorkloadName, (u64, u32)>,
 }
 
 impl Autoscaler {
-    pub(super) fn plan(&mut self, state: &State, loads: &Loads, now_ms: u64) -> Vec<Op> {
-        let (was_low, mut ops) = (std::mem::take(&mut self.low), Vec::new());
+    pub(super) fn plan(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
+        let (was_low, mut ops) = (std::mem::take(&mut self.scale_downs), Vec::new());
         for workload in
             state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting && w.rollout.is_none())
         {
@@ -39,12 +39,13 @@ impl Autoscaler {
             let usage = warm_usage(state, loads, workload, now_ms);
             let present = workload.spec.replicas;
             let is_above = present > policy.max_replicas;
-            let mut replicas = policy.clamp(if is_above { present } else { wanted(policy, present, &usage) });
+            let mut replicas =
+                policy.clamp(if is_above { present } else { desired_replicas(policy, present, &usage) });
             if replicas < present && !is_above {
                 let (since_ms, most) = was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
                 replicas = replicas.max(most).min(present);
                 if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis() {
-                    self.low.insert(workload.name.clone(), (since_ms, replicas));
+                    self.scale_downs.insert(workload.name.clone(), (since_ms, replicas));
                     continue;
                 }
             }
@@ -75,25 +76,26 @@ impl Autoscaler {
 }
 
 /// Returns the CPU usage, in millicores, of each task that is ready, measured and warmed up.
-fn warm_usage(state: &State, loads: &Loads, workload: &Workload, now_ms: u64) -> Vec<u64> {
+fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u64) -> Vec<u64> {
     let is_warm = |task: &&Task| {
         let seen = &task.observed;
         let started_ms = seen.last_exit.map_or(0, |exit| exit.at_ms).max(seen.since_ms);
-        let warm_ms = seen.turned_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(START_MAX_MS));
+        let warm_ms =
+            seen.last_transition_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(STARTUP_MAX_MS));
         seen.is_ready() && now_ms >= warm_ms
     };
-    let measured = state.wanted_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
+    let measured = state.desired_tasks_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
     measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()
 }
 
 /// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as at the
 /// target when scaling down. One step at most doubles the count or adds four replicas, whichever is more.
-fn wanted(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
+fn desired_replicas(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
     let (target, used) = (
         u128::from(policy.target_cpu.0.max(1)),
         usage
             .iter()
-            .map(|one| u128::from(*one.min(&policy.target_cpu.0.saturating_mul(SHARE_MAX))))
+            .map(|one| u128::from(*one.min(&policy.target_cpu.0.saturating_mul(TASK_USAGE_FACTOR_MAX))))
             .sum::<u128>(),
     );
     let assumed = used + target * u128::from(replicas).saturating_sub(usage.len() as u128);
@@ -132,7 +134,11 @@ mod tests {
             (4, &[100, 100], 3),
             (4, &[], 4),
         ] {
-            assert_eq!(wanted(&policy, replicas, usage), expected, "{replicas} replicas use {usage:?}");
+            assert_eq!(
+                desired_replicas(&policy, replicas, usage),
+                expected,
+                "{replicas} replicas use {usage:?}"
+            );
         }
     }
 }

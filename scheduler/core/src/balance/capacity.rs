@@ -1,19 +1,19 @@
 //! Frees capacity for pending tasks: by migrating other tasks if possible, otherwise by preempting
 //! lower-priority tasks.
 
-use super::planner::{EFFORT, Planner};
+use super::planner::{Planner, SEARCH_BUDGET};
 use super::rules::evict;
 use crate::command::Preemption;
-use crate::place::{Constraints, When};
-use crate::plan::{by_priority, due};
-use crate::refusal::Obstacle;
-use crate::state::{Claim, State, has_stopped};
-use dray_model::{Desired, Node, Task};
+use crate::place::{Constraints, Horizon};
+use crate::plan::{by_priority, tasks_to_place};
+use crate::refusal::PlacementBlocker;
+use crate::state::{ResourceClaim, State, has_stopped};
+use dray_model::{DesiredState, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// Maximum number of pending tasks examined in one round, both per workload and in total.
-const STUCK_MAX: usize = 16;
+const PENDING_TASKS_MAX: usize = 16;
 /// Number of candidate nodes tried for one pending task.
 const NODES_TRIED: usize = 8;
 /// Maximum number of tasks migrated or preempted for one pending task.
@@ -24,17 +24,17 @@ const PREEMPTION_DELAY_MS: u64 = 20_000;
 /// Preemption delay used when one round can't try all candidate nodes.
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
-pub(super) fn make_capacity(planner: &mut Planner<'_>) {
-    let (state, stuck) = (planner.state, stuck(planner));
+pub(super) fn free_capacity(planner: &mut Planner<'_>) {
+    let (state, stuck) = (planner.state, unschedulable_tasks(planner));
     let mut stuck = planner.rotated(stuck, 4);
-    stuck.truncate(STUCK_MAX);
+    stuck.truncate(PENDING_TASKS_MAX);
     stuck.sort_by_key(|(task, _)| Reverse(priority(state, task)));
     for (task, constraints) in stuck {
         // Keep enough search budget to establish that no migration helps.
-        if planner.is_done() || planner.effort < EFFORT / 2 {
+        if planner.is_done() || planner.search_budget < SEARCH_BUDGET / 2 {
             return;
         }
-        let nodes = crowded(planner, &constraints);
+        let nodes = candidate_nodes(planner, &constraints);
         let waited_ms = planner.now_ms.saturating_sub(task.observed.since_ms);
         // Migrations that are only suggested won't free any capacity.
         if planner.only_suggests()
@@ -44,20 +44,20 @@ pub(super) fn make_capacity(planner: &mut Planner<'_>) {
             *planner = preempting;
             continue;
         }
-        if by_migration(planner, task, &constraints, &nodes) || planner.only_suggests() {
+        if fit_by_migration(planner, task, &constraints, &nodes) || planner.only_suggests() {
             continue;
         }
         // In a large cluster each round tries different nodes, so wait for more rounds to fail.
         let is_certain = !planner.is_done() && nodes.len() <= NODES_TRIED;
         if waited_ms >= if is_certain { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS } {
-            by_last_resort(planner, task, &constraints, &nodes);
+            migrate_or_preempt(planner, task, &constraints, &nodes);
         }
     }
 }
 
 /// Preempts tasks, unless a migration that the balancer would normally defer can spare the victims. Any
 /// migration is preferable to a preemption.
-fn by_last_resort<'a>(
+fn migrate_or_preempt<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
     constraints: &Constraints,
@@ -65,14 +65,15 @@ fn by_last_resort<'a>(
 ) {
     let Some(preempting) = with_preemption(planner, pending, constraints, nodes) else { return };
     let mut migrating = planner.clone();
-    (migrating.is_last_resort, migrating.effort) = (true, EFFORT / 2);
-    if !by_migration(&mut migrating, pending, constraints, nodes) {
+    (migrating.is_last_resort, migrating.search_budget) = (true, SEARCH_BUDGET / 2);
+    if !fit_by_migration(&mut migrating, pending, constraints, nodes) {
         *planner = preempting;
         return;
     }
     let mut added = migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
-    if added.all(|task| task.migration_record.urgent_retry_ms() <= Some(planner.now_ms)) {
-        (migrating.is_last_resort, migrating.effort) = (false, planner.effort.min(migrating.effort));
+    if added.all(|task| task.migration_history.urgent_retry_ms() <= Some(planner.now_ms)) {
+        (migrating.is_last_resort, migrating.search_budget) =
+            (false, planner.search_budget.min(migrating.search_budget));
         *planner = migrating;
     }
 }
@@ -83,23 +84,24 @@ fn priority(state: &State, task: &Task) -> i32 {
 
 /// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with identical
 /// requirements, only the first is included.
-fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
-    let (state, room) = (planner.state, &mut planner.room);
-    room.remove_stopping();
+fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
+    let (state, snapshot) = (planner.state, &mut planner.snapshot);
+    snapshot.remove_stopping();
     let mut stuck = Vec::new();
     for workload in by_priority(state) {
         let mut knows_common = false;
-        for (task, needs) in due(state, workload).take(STUCK_MAX) {
-            let is_common = needs.home.is_none() && task.nominated_node.is_none();
+        for (task, needs) in tasks_to_place(state, workload).take(PENDING_TASKS_MAX) {
+            let is_common = needs.pinned.is_none() && task.nominated_node.is_none();
             if is_common && knows_common {
                 continue;
             }
-            let constraints = Constraints::new(room, &workload.name, needs);
-            if constraints.hold_nominated(room, task).is_some() {
+            let constraints = Constraints::new(snapshot, &workload.name, needs);
+            if constraints.reserve_nominated(snapshot, task).is_some() {
                 continue;
             }
-            let fits = state.nodes().values().any(|node| constraints.check(room, node, When::Now).is_ok());
-            if !fits && constraints.hold(room).is_some() {
+            let fits =
+                state.nodes().values().any(|node| constraints.check(snapshot, node, Horizon::Now).is_ok());
+            if !fits && constraints.reserve_after_departures(snapshot).is_some() {
                 continue;
             }
             knows_common |= is_common;
@@ -110,28 +112,29 @@ fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
 }
 
 /// Returns the nodes where the task would fit if other tasks left, least reserved first.
-fn crowded<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
-    let room = &planner.room;
+fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
+    let snapshot = &planner.snapshot;
     let is_large_enough = |node: &Node| {
-        let offered = &node.about.capabilities.counted;
+        let offered = &node.info.capabilities.counted;
         let has = |(name, amount)| offered.get(name).unwrap_or(&0) >= amount;
-        constraints.needs.amounts.fits(node.about.room()) && constraints.needs.counted.iter().all(has)
+        constraints.needs.amounts.fits(node.info.allocatable()) && constraints.needs.counted.iter().all(has)
     };
     let is_crowded = |node: &&Node| {
-        let obstacle = constraints.check(room, node, When::AfterDepartures).err();
+        let blocker = constraints.check(snapshot, node, Horizon::AfterDepartures).err();
         planner.may_use(&node.name)
             && is_large_enough(node)
-            && constraints.check_company(room, node).is_ok()
-            && obstacle.as_ref().and_then(shortfall).is_some()
+            && constraints.check_affinity_and_spread(snapshot, node).is_ok()
+            && blocker.as_ref().and_then(shortfall).is_some()
     };
     let mut nodes: Vec<&Node> = planner.state.nodes().values().filter(is_crowded).collect();
-    nodes
-        .sort_by_cached_key(|node| room.taken(&node.name, When::AfterDepartures).permille(node.about.room()));
+    nodes.sort_by_cached_key(|node| {
+        snapshot.reserved(&node.name, Horizon::AfterDepartures).permille(node.info.allocatable())
+    });
     planner.spend(planner.state.nodes().len() / 2);
     nodes
 }
 
-fn by_migration<'a>(
+fn fit_by_migration<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
     constraints: &Constraints,
@@ -160,19 +163,19 @@ fn with_preemption<'a>(
     if state.workloads().values().all(|workload| workload.spec.priority >= own) {
         return None;
     }
-    let gives_way = |task: &Task| {
+    let is_preemptible = |task: &Task| {
         // A victim with volumes would restart on the same node, regardless of anti-affinity.
         let comes_back =
             constraints.avoids(&task.id.workload) && state.carried_volumes(&task.id).next().is_some();
-        priority(state, task) < own && task.migration.is_none() && !state.is_seated(task) && !comes_back
+        priority(state, task) < own && task.migration.is_none() && !state.is_daemon_task(task) && !comes_back
     };
     let attempt = |node: &'a Node, ceiling: i32| {
         let (mut trial, mut victims) = (planner.clone(), Vec::new());
         let fits = vacate(&mut trial, constraints, node, |trial, task| {
-            let stops = gives_way(task) && priority(state, task) <= ceiling && trial.spares.take(task);
+            let stops = is_preemptible(task) && priority(state, task) <= ceiling && trial.budgets.take(task);
             if stops {
                 trial.touched.insert(&task.id);
-                trial.room.remove(task);
+                trial.snapshot.remove(task);
                 victims.push(task.id.clone());
             }
             stops
@@ -182,12 +185,12 @@ fn with_preemption<'a>(
     let on_node = |node: &&'a Node| {
         let ceilings: BTreeSet<i32> = state
             .tasks_on(&node.name)
-            .filter(|task| gives_way(task))
+            .filter(|task| is_preemptible(task))
             .map(|task| priority(state, task))
             .collect();
         ceilings.into_iter().find_map(|ceiling| attempt(node, ceiling))
     };
-    let hopeful = nodes.iter().filter(|node| state.tasks_on(&node.name).any(gives_way));
+    let hopeful = nodes.iter().filter(|node| state.tasks_on(&node.name).any(is_preemptible));
     let trials = hopeful.take(8 * NODES_TRIED).filter_map(on_node).take(NODES_TRIED);
     let (_, victims, node, mut trial) =
         trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))?;
@@ -205,16 +208,16 @@ fn vacate<'a>(
 ) -> bool {
     let state = planner.state;
     for removed in 0..=DISPLACED_MAX {
-        let Err(obstacle) = constraints.check(&planner.room, node, When::AfterDepartures) else {
-            constraints.take(&mut planner.room, &node.name);
+        let Err(blocker) = constraints.check(&planner.snapshot, node, Horizon::AfterDepartures) else {
+            constraints.reserve(&mut planner.snapshot, &node.name);
             return removed > 0;
         };
-        let Some((missing, frees)) = shortfall(&obstacle) else { return false };
+        let Some((missing, frees)) = shortfall(&blocker) else { return false };
         let is_there = |task: &&Task| {
-            task.desired == Desired::Run && !has_stopped(task) && !planner.touched.contains(&task.id)
+            task.desired == DesiredState::Run && !has_stopped(task) && !planner.touched.contains(&task.id)
         };
         let is_needed =
-            |task: &&Task| constraints.depends_on_last(&planner.room, &node.name, &task.id.workload);
+            |task: &&Task| constraints.depends_on_last(&planner.snapshot, &node.name, &task.id.workload);
         let tasks = state
             .tasks_on(&node.name)
             .filter(|task| is_there(task) && !is_needed(task))
@@ -229,20 +232,24 @@ fn vacate<'a>(
 }
 
 /// Computes how much of the missing resource a task frees by leaving its node.
-type Frees<'o> = Box<dyn Fn(Claim<'_>) -> u64 + 'o>;
+type FreedAmountFn<'o> = Box<dyn Fn(ResourceClaim<'_>) -> u64 + 'o>;
 
 /// Returns the missing amount behind a placement blocker, or `None` if removing tasks can't clear the
 /// blocker.
 #[expect(clippy::wildcard_enum_match_arm, reason = "all other blockers are properties of the node")]
-fn shortfall(obstacle: &Obstacle) -> Option<(u64, Frees<'_>)> {
-    Some(match obstacle {
-        Obstacle::Cpu { needs, free } => (needs.0 - free.0, Box::new(|claim| claim.amounts.cpu_millis)),
-        Obstacle::Memory { needs, free } => (needs.0 - free.0, Box::new(|claim| claim.amounts.memory_bytes)),
-        Obstacle::Pids { needs, free } => (needs - free, Box::new(|claim| claim.amounts.pids)),
-        Obstacle::Counted { resource, needs, free } => {
+fn shortfall(blocker: &PlacementBlocker) -> Option<(u64, FreedAmountFn<'_>)> {
+    Some(match blocker {
+        PlacementBlocker::Cpu { needs, free } => {
+            (needs.0 - free.0, Box::new(|claim| claim.amounts.cpu_millis))
+        }
+        PlacementBlocker::Memory { needs, free } => {
+            (needs.0 - free.0, Box::new(|claim| claim.amounts.memory_bytes))
+        }
+        PlacementBlocker::Pids { needs, free } => (needs - free, Box::new(|claim| claim.amounts.pids)),
+        PlacementBlocker::Counted { resource, needs, free } => {
             (needs - free, Box::new(|claim| claim.counted.get(resource).copied().unwrap_or(0)))
         }
-        Obstacle::AntiAffinity { workload } => {
+        PlacementBlocker::AntiAffinity { workload } => {
             (1, Box::new(move |claim| (claim.workload == workload).into()))
         }
         _ => return None,

@@ -4,28 +4,28 @@
 
 use super::planner::Planner;
 use super::relief::{contended, relieve_onto};
-use crate::load::{KNEE, NodeLoad};
-use crate::place::When;
+use crate::load::{COST_KNEE, NodeLoad};
+use crate::place::Horizon;
 use crate::state::has_stopped;
-use dray_model::resources::Amounts;
+use dray_model::resources::ResourceAmounts;
 use dray_model::usage::millis;
 use dray_model::{Node, Task};
 use std::cmp::Reverse;
 
 /// Fixed cost of keeping a node in use, as a fraction of its cores.
-const RENT: f32 = 0.04;
-/// Hysteresis: [`KNEE`] is lowered by this much for nodes that receive an emptied node's tasks, so that small
+const NODE_RENT: f32 = 0.04;
+/// Hysteresis: [`COST_KNEE`] is lowered by this much for nodes that receive an emptied node's tasks, so that small
 /// load changes don't undo the consolidation.
-const MARGIN: f32 = 0.2;
+const KNEE_MARGIN: f32 = 0.2;
 /// How long an emptied node is expected to stay empty, in migration payback periods (four hours in total).
-const STAY: f32 = 24.0;
+const EMPTY_PAYBACK_PERIODS: f32 = 24.0;
 /// Minimum usage history that a task needs before it is consolidated.
 const MEASURED_MIN_MS: u64 = 300_000;
 /// Number of nodes that one round tries to empty.
 const NODES_TRIED: usize = 3;
 
 pub(super) fn consolidate(planner: &mut Planner<'_>) {
-    while !planner.is_done() && wake(planner) {}
+    while !planner.is_done() && activate_node(planner) {}
     while !planner.is_done() && !planner.is_quiet && empty_one(planner) {}
 }
 
@@ -37,40 +37,40 @@ fn nodes<'a>(planner: &mut Planner<'a>, in_use: bool) -> Vec<(&'a Node, NodeLoad
         .state
         .nodes()
         .values()
-        .filter(|node| node.is_open() && planner.room.is_in_use(&node.name) == in_use);
-    open.filter_map(|node| Some((node, *planner.room.load(&node.name)?))).collect()
+        .filter(|node| node.is_schedulable() && planner.snapshot.is_in_use(&node.name) == in_use);
+    open.filter_map(|node| Some((node, *planner.snapshot.load(&node.name)?))).collect()
 }
 
 /// Brings one empty node into use, trying the largest first.
-fn wake(planner: &mut Planner<'_>) -> bool {
+fn activate_node(planner: &mut Planner<'_>) -> bool {
     let sources = contended(planner);
     if sources.is_empty() {
         return false;
     }
     let mut empty = nodes(planner, false);
-    empty.sort_by_key(|(node, _)| Reverse(node.about.capacity.cpu_millis));
+    empty.sort_by_key(|(node, _)| Reverse(node.info.capacity.cpu_millis));
     // Try only one of several identical nodes.
-    empty.dedup_by_key(|(node, _)| (node.about.capacity.cpu_millis, &node.about.labels, &node.taints));
+    empty.dedup_by_key(|(node, _)| (node.info.capacity.cpu_millis, &node.info.labels, &node.taints));
     empty.into_iter().take(8).any(|(node, load)| {
-        planner.attempt(|trial| relieve_onto(trial, &sources, &[node]) > RENT * load.cores)
+        planner.attempt(|trial| relieve_onto(trial, &sources, &[node]) > NODE_RENT * load.cores)
     })
 }
 
 /// Empties one of the smallest and least loaded nodes.
 fn empty_one(planner: &mut Planner<'_>) -> bool {
     let mut in_use = nodes(planner, true);
-    in_use.sort_by_cached_key(|(node, load)| (node.about.capacity.cpu_millis, load.permille()));
+    in_use.sort_by_cached_key(|(node, load)| (node.info.capacity.cpu_millis, load.utilization_permille()));
     let mut tried = 0;
     for &(node, load) in &in_use {
         if tried == NODES_TRIED || planner.is_done() {
             break;
         }
-        let Some(tasks) = all_movable(planner, node) else { continue };
+        let Some(tasks) = all_migratable(planner, node) else { continue };
         tried += 1;
         let others: Vec<&Node> =
             in_use.iter().map(|(other, _)| *other).filter(|other| other.name != node.name).collect();
         if planner.attempt(|trial| {
-            empty(trial, (node, &load), &tasks, &others).is_some() && survives_a_loss(trial, &others)
+            empty(trial, (node, &load), &tasks, &others).is_some() && survives_node_loss(trial, &others)
         }) {
             return true;
         }
@@ -80,16 +80,17 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
 
 /// Returns the tasks that keep a node in use, largest first. `None` if one of them can't migrate or a task is
 /// migrating to the node.
-fn all_movable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
-    let (state, loads) = (planner.state, planner.room.loads());
+fn all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
+    let (state, loads) = (planner.state, planner.snapshot.loads());
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
         || state.migrations().values().any(|m| m.is_undecided() && m.target == node.name);
-    let is_live = |task: &&Task| !has_stopped(task) && !state.is_seated(task);
+    let is_live = |task: &&Task| !has_stopped(task) && !state.is_daemon_task(task);
     let mut tasks: Vec<&Task> = state.tasks_on(&node.name).filter(is_live).collect();
-    tasks.sort_by_cached_key(|task| Reverse(millis(planner.room.demand(task).mean_cores())));
+    tasks.sort_by_cached_key(|task| Reverse(millis(planner.snapshot.demand(task).mean_cores())));
     let is_known =
         |task: &Task| loads.task(&task.id).is_some_and(|measured| measured.span_ms >= MEASURED_MIN_MS);
-    (!is_target && tasks.iter().all(|task| is_known(task) && planner.movable(task).is_ok())).then_some(tasks)
+    (!is_target && tasks.iter().all(|task| is_known(task) && planner.check_migratable(task).is_ok()))
+        .then_some(tasks)
 }
 
 fn empty<'a>(
@@ -98,25 +99,25 @@ fn empty<'a>(
     tasks: &[&'a Task],
     others: &[&'a Node],
 ) -> Option<()> {
-    let mut budget = RENT * load.cores;
+    let mut budget = NODE_RENT * load.cores;
     for &task in tasks {
-        let constraints = planner.movable(task).ok()?;
+        let constraints = planner.check_migratable(task).ok()?;
         planner.spend(others.len() / 8);
-        let room = &planner.room;
+        let snapshot = &planner.snapshot;
         let added = |node: &'a Node| {
-            let load = room.load(&node.name).filter(|load| !load.is_saturated)?;
-            let added =
-                load.with(&constraints.demand).cost_above(KNEE - MARGIN) - load.cost_above(KNEE - MARGIN);
-            Some((added, Reverse(load.permille()), node))
+            let load = snapshot.load(&node.name).filter(|load| !load.is_saturated)?;
+            let added = load.with(&constraints.demand).cost_above(COST_KNEE - KNEE_MARGIN)
+                - load.cost_above(COST_KNEE - KNEE_MARGIN);
+            Some((added, Reverse(load.utilization_permille()), node))
         };
         let mut targets: Vec<_> = others.iter().copied().filter_map(added).collect();
         targets.sort_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
         let (added, _, target) = targets.into_iter().find(|(_, _, node)| {
-            constraints.fit(room, node).above_load() <= constraints.fit(room, source).above_load()
-                && constraints.check(room, node, When::Now).is_ok()
+            constraints.fit(snapshot, node).above_load() <= constraints.fit(snapshot, source).above_load()
+                && constraints.check(snapshot, node, Horizon::Now).is_ok()
                 && planner.accepts(&constraints, node)
         })?;
-        budget -= added + planner.price(task, load.cores) / STAY;
+        budget -= added + planner.price(task, load.cores) / EMPTY_PAYBACK_PERIODS;
         let reason =
             format!("consolidation: emptying {} because its tasks fit on the other nodes", source.name);
         (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;
@@ -126,13 +127,14 @@ fn empty<'a>(
 
 /// Whether `nodes` would still have capacity for all their reservations and load after losing the largest
 /// node.
-fn survives_a_loss(planner: &Planner<'_>, nodes: &[&Node]) -> bool {
-    let holds = |of: fn(Amounts) -> u64, used: fn(&NodeLoad) -> f32| {
-        let capacities = nodes.iter().map(|node| of(node.about.capacity) as f32);
+fn survives_node_loss(planner: &Planner<'_>, nodes: &[&Node]) -> bool {
+    let holds = |of: fn(ResourceAmounts) -> u64, used: fn(&NodeLoad) -> f32| {
+        let capacities = nodes.iter().map(|node| of(node.info.capacity) as f32);
         let left = capacities.clone().sum::<f32>() - capacities.fold(0.0, f32::max);
-        let reserved =
-            nodes.iter().map(|node| of(planner.room.taken(&node.name, When::AfterDepartures).amounts) as f32);
-        let used = nodes.iter().filter_map(|node| planner.room.load(&node.name)).map(used);
+        let reserved = nodes
+            .iter()
+            .map(|node| of(planner.snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts) as f32);
+        let used = nodes.iter().filter_map(|node| planner.snapshot.load(&node.name)).map(used);
         nodes.len() > 1 && reserved.sum::<f32>().max(used.sum()) <= left
     };
     holds(|amounts| amounts.cpu_millis, |load| 1000.0 * load.demand.mean_cores())

@@ -2,16 +2,16 @@
 
 use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
-use super::relief::{cores, percent, why_no_relief};
-use super::rules::{check_own, evict};
-use super::{Trigger, expected_freeze_ms, planned};
+use super::relief::{cores, explain_no_relief, percent};
+use super::rules::{check_current_node, evict};
+use super::{RebalanceTrigger, expected_freeze_ms, run_passes};
 use crate::command::PlannedMigration;
-use crate::load::{Loads, NodeLoad};
+use crate::load::{ClusterLoad, NodeLoad};
 use crate::place::mebibytes;
 use crate::place::waiting::reason;
 use crate::state::State;
 use dray_model::balancer::BalancerMode;
-use dray_model::usage::History;
+use dray_model::usage::UsageHistory;
 use dray_model::{CpuMillis, MemoryBytes, Node, Quantities, Task};
 use std::cmp::Reverse;
 
@@ -25,31 +25,30 @@ const RECOMMENDATION_MIN_MS: u64 = 600_000;
 
 /// Recommends resource requests that cover a task's typical peak usage plus 15%, the margin of Kubernetes'
 /// VerticalPodAutoscaler.
-pub fn recommended_requests(history: &History) -> Option<Quantities> {
+pub fn recommended_requests(history: &UsageHistory) -> Option<Quantities> {
     let with_margin =
         |amount: u64, unit: u64| (amount.saturating_mul(115) / 100).max(1).div_ceil(unit) * unit;
     (history.span_ms >= RECOMMENDATION_MIN_MS).then(|| Quantities {
-        cpu: Some(CpuMillis(with_margin(history.usual_peak_millis(), 10))),
+        cpu: Some(CpuMillis(with_margin(history.p90_cpu_millis(), 10))),
         memory: Some(MemoryBytes(with_margin(history.peak_bytes, 4 << 20))),
         pids: None,
     })
 }
 
 /// Explains a task's placement, and why the balancer will or won't migrate it.
-pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> Vec<Explanation> {
-    let mut planner = planned(state, loads, now_ms, Trigger::Automatic);
+pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Vec<Explanation> {
+    let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let node = task.node.as_ref().and_then(|name| state.node(name)).filter(|_| !state.is_vacant(task));
-    let mut all: Vec<Explanation> = past(state, task).collect();
+    let mut all: Vec<Explanation> = placement_history(state, task).collect();
     match node {
         None => {
-            let later = || planned(state, loads, now_ms + PREEMPTION_DELAY_MAX_MS, Trigger::Automatic);
+            let later =
+                || run_passes(state, loads, now_ms + PREEMPTION_DELAY_MAX_MS, RebalanceTrigger::Automatic);
             let remedy = remedy(&planner, task)
                 .or_else(|| {
                     Some(format!("{}, unless capacity is freed within a minute", remedy(&later(), task)?))
                 })
-                .unwrap_or_else(|| {
-                    "no further migration or preemption would make the task fit".into()
-                });
+                .unwrap_or_else(|| "no further migration or preemption would make the task fit".into());
             all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
         }
         Some(node) => {
@@ -73,8 +72,8 @@ pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> V
 }
 
 /// Explains a node's load, and the balancer's decision for each of its busiest tasks.
-pub fn explain_node(state: &State, loads: &Loads, node: &Node, now_ms: u64) -> Vec<Explanation> {
-    let mut planner = planned(state, loads, now_ms, Trigger::Automatic);
+pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64) -> Vec<Explanation> {
+    let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let mut all = vec![("Load", describe(&planner, loads.nodes.get(&node.name)))];
     let closed = [
         (node.cordoned, "the node is cordoned"),
@@ -82,42 +81,46 @@ pub fn explain_node(state: &State, loads: &Loads, node: &Node, now_ms: u64) -> V
         (node.silent, "the node is silent (missed heartbeats)"),
     ];
     all.extend(
-        closed.iter().filter(|(is, _)| *is).map(|(_, why)| ("Closed", format!("accepts no new tasks: {why}"))),
+        closed
+            .iter()
+            .filter(|(is, _)| *is)
+            .map(|(_, why)| ("Closed", format!("accepts no new tasks: {why}"))),
     );
-    all.extend(node.taints.iter().map(|taint| ("Taint", format!("accepts only tasks that tolerate {taint}"))));
+    all.extend(
+        node.taints.iter().map(|taint| ("Taint", format!("accepts only tasks that tolerate {taint}"))),
+    );
     let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
-    all.extend(arriving.map(|PlannedMigration { task, reason, .. }| ("Incoming", format!("{task}; {reason}"))));
+    all.extend(
+        arriving.map(|PlannedMigration { task, reason, .. }| ("Incoming", format!("{task}; {reason}"))),
+    );
     let mut tasks: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
-    tasks.sort_by_cached_key(|task| Reverse(planner.room.demand(task).cpu[0].to_bits()));
+    tasks.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
     for task in tasks.into_iter().take(TASKS_EXPLAINED) {
         let (topic, text) = verdict(&mut planner, task, node);
-        all.push((topic, format!("{} ({}): {text}", task.id, cores(planner.room.demand(task).cpu[0]))));
+        all.push((topic, format!("{} ({}): {text}", task.id, cores(planner.snapshot.demand(task).cpu[0]))));
     }
     all.extend(caveat(&planner));
     all
 }
 
 /// Returns the event that put a task on its node, and any later preemptions and the latest aborted migration.
-fn past<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
+fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
     let (object, mut found) = (format!("task/{}", task.id), Vec::new());
     for event in
         state.events().iter().rev().filter(|event| event.object == object && event.at_ms >= task.created_ms)
     {
         match event.reason.as_str() {
-            "NotMoved" if found.is_empty() => found.push(("Aborted", event.message.clone())),
+            "MigrationAborted" if found.is_empty() => found.push(("Aborted", event.message.clone())),
             "Preempted" => found.push(("Preempted", event.message.clone())),
-            "Moved" => found.push(("Migrated", event.message.clone())),
+            "Migrated" => found.push(("Migrated", event.message.clone())),
             "Placed" => found.push((
                 "Placed",
-                format!(
-                    "{}: the best feasible node by placement rules, spread and load",
-                    event.message
-                ),
+                format!("{}: the best feasible node by placement rules, spread and load", event.message),
             )),
             _ => {}
         }
-        if matches!(event.reason.as_str(), "Moved" | "Placed") {
+        if matches!(event.reason.as_str(), "Migrated" | "Placed") {
             break;
         }
     }
@@ -128,7 +131,7 @@ fn describe(planner: &Planner<'_>, load: Option<&NodeLoad>) -> String {
     let Some(load) = load else { return "no recent metrics".into() };
     let (cpu, memory) = (percent(load.cpu_share()), percent(load.memory_share()));
     let usual = percent(load.demand.mean_cores() / load.cores);
-    let (cost, least) = (cores(load.cost()), cores(planner.least_price(load.cores)));
+    let (cost, least) = (cores(load.cost()), cores(planner.min_price(load.cores)));
     format!(
         "CPU demand {cpu} (average {usual}), memory {memory}; contention cost {cost}, minimum migration cost {least}"
     )
@@ -146,14 +149,15 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
             format!("migration to {target} (expected freeze time {} ms); {reason}", expected_freeze_ms(task)),
         );
     }
-    let why = match (check_own(planner, task, node), planner.movable(task)) {
+    let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
         (Err(broken), _) => {
-            let why =
-                evict(&mut planner.clone(), task, "").err().unwrap_or_else(|| "its migration is deferred to a later round".into());
+            let why = evict(&mut planner.clone(), task, "")
+                .err()
+                .unwrap_or_else(|| "its migration is deferred to a later round".into());
             format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
         }
         (Ok(()), Err(why)) => why,
-        (Ok(()), Ok(constraints)) => why_no_relief(planner, task, &constraints, node),
+        (Ok(()), Ok(constraints)) => explain_no_relief(planner, task, &constraints, node),
     };
     ("Stays", why)
 }

@@ -1,25 +1,27 @@
 //! State shared by all balancer passes: which tasks may migrate, to which nodes, at what price, and each
 //! pass's search budget.
 
-use super::{BalancePlan, MIGRATIONS_MAX, Trigger};
+use super::{BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use crate::command::PlannedMigration;
-use crate::load::Loads;
-use crate::outcome::Blocked;
-use crate::place::{Constraints, Ranking, Room, When, Wish, best_engine, constraints_to_move};
-use crate::spares::Spares;
+use crate::disruption_budget::DisruptionBudgets;
+use crate::load::ClusterLoad;
+use crate::outcome::BlockedTask;
+use crate::place::{
+    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, best_engine, migration_constraints,
+};
 use crate::state::State;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
-use dray_model::migration::Engine;
+use dray_model::migration::TrackingEngine;
 use dray_model::spec::{MigrationMode, MigrationOverrides};
 use dray_model::{MigrationPhase, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of planned or in-progress migrations per node. The balancer waits to see their effect
 /// before it plans more.
-const TURNS_PER_NODE: u32 = 4;
+const MIGRATIONS_PER_NODE_MAX: u32 = 4;
 /// Number of nodes that one pass may examine. Bounds the duration of a round in a large cluster.
-pub(super) const EFFORT: usize = 15_000;
+pub(super) const SEARCH_BUDGET: usize = 15_000;
 /// Maximum number of blocked tasks reported to the user.
 const BLOCKED_MAX: usize = 10;
 
@@ -34,22 +36,22 @@ const PRICE_PER_GIB: f32 = 5.0;
 /// node could never outweigh the price.
 const FULL_PRICE_CORES: f32 = 4.0;
 /// Freeze time assumed for a task that has never migrated.
-const USUAL_FREEZE_MS: u64 = 100;
+const DEFAULT_FREEZE_MS: u64 = 100;
 /// Number of recent migrations at which the balancer stops migrating a task for any reason. Bounds the churn
 /// from flapping labels or a malicious node.
-const RECENT_MAX: f32 = 6.0;
+const RECENT_MIGRATIONS_MAX: f32 = 6.0;
 
 /// Estimates a task's freeze time from its last migration.
 pub fn expected_freeze_ms(task: &Task) -> u64 {
-    Some(task.migration_record.freeze_ms).filter(|ms| *ms > 0).unwrap_or(USUAL_FREEZE_MS)
+    Some(task.migration_history.freeze_ms).filter(|ms| *ms > 0).unwrap_or(DEFAULT_FREEZE_MS)
 }
 
 /// Builder for a [`BalancePlan`], passed through all balancer passes.
 #[derive(Clone)]
 pub(super) struct Planner<'a> {
     pub(super) state: &'a State,
-    pub(super) room: Room<'a>,
-    pub(super) spares: Spares<'a>,
+    pub(super) snapshot: ClusterSnapshot<'a>,
+    pub(super) budgets: DisruptionBudgets<'a>,
     pub(super) now_ms: u64,
     /// Whether the balancer's quiet hours are in effect.
     pub(super) is_quiet: bool,
@@ -57,20 +59,25 @@ pub(super) struct Planner<'a> {
     /// migration are ignored.
     pub(super) is_last_resort: bool,
     /// Number of nodes that the current pass may still examine.
-    pub(super) effort: usize,
+    pub(super) search_budget: usize,
     pub(super) plan: BalancePlan,
     /// Tasks that the plan migrates or preempts.
     pub(super) touched: BTreeSet<&'a TaskId>,
-    trigger: Trigger,
+    trigger: RebalanceTrigger,
     migrations_left: u32,
-    turns: BTreeMap<&'a NodeName, u32>,
+    migrations_by_node: BTreeMap<&'a NodeName, u32>,
     /// See [`failing_targets`].
     failing: BTreeSet<&'a NodeName>,
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(state: &'a State, loads: &'a Loads, now_ms: u64, trigger: Trigger) -> Planner<'a> {
-        let (mut turns, mut under_way) = (BTreeMap::new(), 0);
+    pub(super) fn new(
+        state: &'a State,
+        loads: &'a ClusterLoad,
+        now_ms: u64,
+        trigger: RebalanceTrigger,
+    ) -> Planner<'a> {
+        let (mut migrations_by_node, mut under_way) = (BTreeMap::new(), 0);
         let is_active = |m: &&dray_model::Migration| {
             m.is_undecided()
                 || (!m.phase.is_final() && state.is_ready(&m.target) && state.is_ready(&m.source))
@@ -78,34 +85,35 @@ impl<'a> Planner<'a> {
         for migration in state.migrations().values().filter(is_active) {
             under_way += 1;
             for node in [&migration.source, &migration.target] {
-                *turns.entry(node).or_default() += 1;
+                *migrations_by_node.entry(node).or_default() += 1;
             }
         }
-        let quiet_hours = state.balancer().quiet_hours.as_ref().filter(|_| trigger == Trigger::Automatic);
+        let quiet_hours =
+            state.balancer().quiet_hours.as_ref().filter(|_| trigger == RebalanceTrigger::Automatic);
         Planner {
             state,
-            room: Room::with_loads(state, loads),
-            spares: Spares::new(state),
+            snapshot: ClusterSnapshot::with_loads(state, loads),
+            budgets: DisruptionBudgets::new(state),
             now_ms,
             is_quiet: quiet_hours.is_some_and(|hours| hours.contains(now_ms)),
             is_last_resort: false,
-            effort: EFFORT,
+            search_budget: SEARCH_BUDGET,
             plan: BalancePlan::default(),
             touched: BTreeSet::new(),
             trigger,
             migrations_left: match trigger {
-                Trigger::Automatic => MIGRATIONS_MAX.saturating_sub(under_way),
-                Trigger::User(moves_max) => moves_max.min(MIGRATIONS_MAX),
+                RebalanceTrigger::Automatic => MIGRATIONS_MAX.saturating_sub(under_way),
+                RebalanceTrigger::User(max_migrations) => max_migrations.min(MIGRATIONS_MAX),
             },
-            turns,
+            migrations_by_node,
             failing: failing_targets(state, now_ms),
         }
     }
 
     /// Runs one pass with a fresh search budget.
-    pub(super) fn run(&mut self, part: fn(&mut Planner<'a>)) {
-        self.effort = EFFORT;
-        part(self);
+    pub(super) fn run(&mut self, pass: fn(&mut Planner<'a>)) {
+        self.search_budget = SEARCH_BUDGET;
+        pass(self);
     }
 
     /// Runs `action` on a clone of the planner and keeps the clone on success. The search budget is spent
@@ -113,7 +121,7 @@ impl<'a> Planner<'a> {
     pub(super) fn attempt(&mut self, action: impl FnOnce(&mut Planner<'a>) -> bool) -> bool {
         let mut trial = self.clone();
         let succeeded = action(&mut trial);
-        self.effort = trial.effort;
+        self.search_budget = trial.search_budget;
         if succeeded {
             *self = trial;
         }
@@ -122,21 +130,21 @@ impl<'a> Planner<'a> {
 
     pub(super) fn finish(mut self) -> BalancePlan {
         self.plan.blocked.retain(|blocked| !self.touched.contains(&blocked.task));
-        BalancePlan { loads: self.room.into_shifted(), ..self.plan }
+        BalancePlan { loads: self.snapshot.into_changed_loads(), ..self.plan }
     }
 
     /// Whether the plan's migrations are only suggestions and won't be started.
     pub(super) fn only_suggests(&self) -> bool {
-        self.trigger == Trigger::Automatic && !self.state.balancer().mode.migrates()
+        self.trigger == RebalanceTrigger::Automatic && !self.state.balancer().mode.migrates()
     }
 
     /// Whether the current pass has run out of search budget or migrations.
     pub(super) fn is_done(&self) -> bool {
-        self.effort == 0 || self.migrations_left == 0
+        self.search_budget == 0 || self.migrations_left == 0
     }
 
     pub(super) fn spend(&mut self, effort: usize) {
-        self.effort = self.effort.saturating_sub(effort);
+        self.search_budget = self.search_budget.saturating_sub(effort);
     }
 
     /// Rotates a list longer than `short` by a different offset in each round, so that items that exhaust the
@@ -151,29 +159,30 @@ impl<'a> Planner<'a> {
 
     /// Whether a node is below its migration limit. User-triggered plans have no per-node limit; their
     /// migrations are queued instead.
-    pub(super) fn has_turn(&self, node: &NodeName) -> bool {
-        self.trigger != Trigger::Automatic || self.turns.get(node).is_none_or(|turns| *turns < TURNS_PER_NODE)
+    pub(super) fn is_below_migration_limit(&self, node: &NodeName) -> bool {
+        self.trigger != RebalanceTrigger::Automatic
+            || self.migrations_by_node.get(node).is_none_or(|turns| *turns < MIGRATIONS_PER_NODE_MAX)
     }
 
     /// Whether the plan may involve a node. Automatic plans require recent metrics from the node.
     pub(super) fn may_use(&self, node: &NodeName) -> bool {
-        self.trigger != Trigger::Automatic || self.room.load(node).is_some()
+        self.trigger != RebalanceTrigger::Automatic || self.snapshot.load(node).is_some()
     }
 
     /// Checks that the balancer may migrate a task, and returns the constraints on its target node.
     ///
     /// # Errors
     /// A user-facing reason why the balancer won't migrate the task.
-    pub(super) fn movable(&mut self, task: &'a Task) -> Result<Constraints, String> {
+    pub(super) fn check_migratable(&mut self, task: &'a Task) -> Result<Constraints, String> {
         self.check_settled(task)?;
         let overrides = MigrationOverrides::default();
-        let wish = Wish { task: &task.id, target: None, overrides: &overrides };
+        let request = MigrationRequest { task: &task.id, target: None, overrides: &overrides };
         let (constraints, policy, source) =
-            constraints_to_move(&self.room, wish).map_err(|why| why.to_string())?;
+            migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
         if !policy.automatic {
             Err("its workload sets `migration: {automatic: false}`".into())
-        } else if policy.mode == MigrationMode::StopCopy || source.about.capabilities.engines.is_empty() {
+        } else if policy.mode == MigrationMode::StopCopy || source.info.capabilities.engines.is_empty() {
             Err("it would be frozen for the whole transfer (no pre-copy); use `clusterctl migrate` to migrate it anyway"
                 .into())
         } else if source.draining {
@@ -184,9 +193,9 @@ impl<'a> Planner<'a> {
             Err(format!(
                 "{follower} must run with it (`affinity.with`); migrate both with `clusterctl migrate --group`"
             ))
-        } else if constraints.counts_held_task(&self.room) {
+        } else if constraints.counts_held_task(&self.snapshot) {
             Err("its placement rules depend on a pending task, which must be placed first".into())
-        } else if !self.spares.allows(task) {
+        } else if !self.budgets.allows(task) {
             Err("its workload's disruption budget (`disruptionBudget`) is used up".into())
         } else {
             Ok(constraints)
@@ -195,7 +204,7 @@ impl<'a> Planner<'a> {
 
     fn check_settled(&self, task: &Task) -> Result<(), String> {
         let is_current = |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
-        let (record, now_ms) = (task.migration_record, self.now_ms);
+        let (record, now_ms) = (task.migration_history, self.now_ms);
         if self.touched.contains(&task.id) {
             Err("this plan already migrates or preempts it".into())
         } else if self.is_last_resort && record.urgent_retry_ms().is_some() {
@@ -207,7 +216,7 @@ impl<'a> Planner<'a> {
                 "its last migration was aborted; retrying in {} min",
                 record.backoff_ms(now_ms).div_ceil(60_000)
             ))
-        } else if record.recent(now_ms) >= RECENT_MAX {
+        } else if record.recent(now_ms) >= RECENT_MIGRATIONS_MAX {
             Err("it has migrated too often recently".into())
         } else {
             Ok(())
@@ -221,8 +230,8 @@ impl<'a> Planner<'a> {
         let follows = |other: &&WorkloadName| {
             self.state.workload(other).is_some_and(|other| other.spec.template.affinity.with.contains(name))
         };
-        let is_last = self.room.count(node, name, When::AfterDepartures) <= 1;
-        self.room
+        let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
+        self.snapshot
             .workloads_on(node)
             .find(follows)
             .filter(|_| is_last && !super::rules::is_misplaced(self.state, task))
@@ -231,61 +240,61 @@ impl<'a> Planner<'a> {
     /// Whether the balancer may use `target` for a task. The node must already have been ranked or have
     /// passed [`Constraints::check`].
     pub(super) fn accepts(&self, constraints: &Constraints, target: &Node) -> bool {
-        let precopies = |source| best_engine(source, &target.about.capabilities) != Engine::None;
+        let precopies = |source| best_engine(source, &target.info.capabilities) != TrackingEngine::None;
         self.may_use(&target.name)
             && !self.failing.contains(&target.name)
-            && constraints.needs.carried.as_ref().is_some_and(|carried| precopies(&carried.source))
+            && constraints.needs.restore.as_ref().is_some_and(|carried| precopies(&carried.source))
     }
 
     pub(super) fn rank(&mut self, constraints: Constraints) -> Ranking<'a> {
         self.spend(self.state.nodes().len());
-        Ranking::new(&self.room, constraints)
+        Ranking::new(&self.snapshot, constraints)
     }
 
     /// Returns the price of migrating a task, in the same unit as
     /// [`NodeLoad::cost`](crate::load::NodeLoad::cost).
     pub(super) fn price(&self, task: &Task, source_cores: f32) -> f32 {
-        let (demand, frozen_s) = (self.room.demand(task), expected_freeze_ms(task) as f32 / 1000.0);
+        let (demand, frozen_s) = (self.snapshot.demand(task), expected_freeze_ms(task) as f32 / 1000.0);
         let effort = FIXED_PRICE
             + PRICE_PER_FROZEN_S * frozen_s
             + PRICE_PER_GIB * demand.memory_bytes / (1 << 30) as f32;
         let once = self.scaled(effort, source_cores) + frozen_s * demand.cpu[0] / PAYBACK_S;
-        once * task.migration_record.recent(self.now_ms).exp2()
+        once * task.migration_history.recent(self.now_ms).exp2()
     }
 
     /// Returns the price of the cheapest possible migration from a node. A node whose cost is lower counts as
     /// uncontended.
-    pub(super) fn least_price(&self, cores: f32) -> f32 {
+    pub(super) fn min_price(&self, cores: f32) -> f32 {
         self.scaled(FIXED_PRICE, cores)
     }
 
     fn scaled(&self, core_seconds: f32, cores: f32) -> f32 {
-        let eagerness = self.state.balancer().eagerness as f32 - BalancerSettings::USUAL_EAGERNESS as f32;
+        let eagerness = self.state.balancer().eagerness as f32 - BalancerSettings::DEFAULT_EAGERNESS as f32;
         core_seconds / PAYBACK_S * (cores / FULL_PRICE_CORES).min(1.0) / eagerness.exp2()
     }
 
-    /// Adds a migration of a [`Planner::movable`] task to the plan. Returns `false` if the plan is full.
+    /// Adds a migration of a [`Planner::check_migratable`] task to the plan. Returns `false` if the plan is full.
     pub(super) fn migrate(&mut self, task: &'a Task, target: &'a NodeName, reason: String) -> bool {
-        if self.migrations_left == 0 || !self.spares.take(task) {
+        if self.migrations_left == 0 || !self.budgets.take(task) {
             return false;
         }
         self.migrations_left -= 1;
         for node in task.node.iter().chain([target]) {
-            *self.turns.entry(node).or_default() += 1;
+            *self.migrations_by_node.entry(node).or_default() += 1;
         }
         self.touched.insert(&task.id);
-        self.room.migrate(task, target);
+        self.snapshot.migrate(task, target);
         self.plan.migrations.push(PlannedMigration { task: task.id.clone(), target: target.clone(), reason });
         true
     }
 
     /// Records, for the user, why a task that would benefit from a migration can't migrate.
-    pub(super) fn block(&mut self, task: &Task, reason: impl FnOnce(&mut Self) -> String) {
+    pub(super) fn record_blocked(&mut self, task: &Task, reason: impl FnOnce(&mut Self) -> String) {
         let blocked = &self.plan.blocked;
-        let is_wanted = self.trigger != Trigger::Automatic && blocked.len() < BLOCKED_MAX;
+        let is_wanted = self.trigger != RebalanceTrigger::Automatic && blocked.len() < BLOCKED_MAX;
         if is_wanted && task.migration.is_none() && blocked.iter().all(|other| other.task != task.id) {
             let reason = reason(self);
-            self.plan.blocked.push(Blocked { task: task.id.clone(), reason });
+            self.plan.blocked.push(BlockedTask { task: task.id.clone(), reason });
         }
     }
 }
@@ -293,12 +302,12 @@ impl<'a> Planner<'a> {
 /// Returns the nodes that recently failed to prepare migrations for at least two tasks. Otherwise an empty
 /// but broken node would remain the best target.
 fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
-    const LATELY_MS: u64 = 600_000;
+    const FAILURE_WINDOW_MS: u64 = 600_000;
     let mut failures = BTreeMap::<_, BTreeSet<_>>::new();
     for migration in state.migrations().values() {
         if let [.., before, end] = migration.history.as_slice()
             && (before.phase, end.phase) == (MigrationPhase::Reserved, MigrationPhase::Aborted)
-            && now_ms < end.at_ms.saturating_add(LATELY_MS)
+            && now_ms < end.at_ms.saturating_add(FAILURE_WINDOW_MS)
         {
             failures.entry(&migration.target).or_default().insert(&migration.task);
         }

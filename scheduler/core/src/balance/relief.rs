@@ -3,17 +3,17 @@
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
-use crate::place::{Constraints, When, mebibytes};
+use crate::place::{Constraints, Horizon, mebibytes};
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::millis;
 use dray_model::{CpuMillis, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Number of a node's tasks considered for migration. Each is compared against [`TARGETS`] nodes at a time,
+/// Number of a node's tasks considered for migration. Each is compared against [`TARGET_BATCH_SIZE`] nodes at a time,
 /// least loaded first.
-const CANDIDATES: usize = 12;
-const TARGETS: usize = 16;
+const CANDIDATE_TASKS: usize = 12;
+const TARGET_BATCH_SIZE: usize = 16;
 /// Maximum number of target nodes searched when rules or reservations exclude the first ones.
 const TARGETS_MAX: usize = 512;
 /// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates CPU usage.
@@ -35,9 +35,12 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     if sources.is_empty() {
         return;
     }
-    let is_target = |node: &&Node| node.is_open() && (!consolidates || planner.room.is_in_use(&node.name));
+    let is_target =
+        |node: &&Node| node.is_schedulable() && (!consolidates || planner.snapshot.is_in_use(&node.name));
     let mut targets: Vec<&Node> = state.nodes().values().filter(is_target).collect();
-    targets.sort_by_cached_key(|node| planner.room.load(&node.name).map_or(u64::MAX, NodeLoad::permille));
+    targets.sort_by_cached_key(|node| {
+        planner.snapshot.load(&node.name).map_or(u64::MAX, NodeLoad::utilization_permille)
+    });
     relieve_onto(planner, &sources, &targets);
 }
 
@@ -45,12 +48,12 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
 pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
     let is_contended = |load: &NodeLoad| match planner.is_quiet {
         true => load.is_short_of_memory(),
-        false => load.cost() > planner.least_price(load.cores),
+        false => load.cost() > planner.min_price(load.cores),
     };
     let nodes = planner.state.nodes().values().filter(|node| !node.draining);
-    let nodes = nodes.filter(|node| planner.room.load(&node.name).is_some_and(is_contended)).collect();
+    let nodes = nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();
     let mut nodes = planner.rotated(nodes, 64);
-    nodes.sort_by_key(|node| !planner.room.load(&node.name).is_some_and(NodeLoad::is_short_of_memory));
+    nodes.sort_by_key(|node| !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory));
     nodes.truncate(64);
     nodes
 }
@@ -59,7 +62,7 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
 pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], targets: &[&'a Node]) -> f32 {
     // Costs are never negative, so their bit patterns sort like their values.
     let entry = |planner: &Planner<'_>, at: usize| {
-        (planner.room.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
+        (planner.snapshot.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
     };
     let mut queue: BinaryHeap<_> = (0..sources.len()).map(|at| entry(planner, at)).collect();
     let mut gained = 0.0;
@@ -73,17 +76,19 @@ pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], 
 }
 
 fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a Node]) -> Option<f32> {
-    let load = *planner.room.load(&source.name).filter(|_| planner.has_turn(&source.name))?;
+    let load =
+        *planner.snapshot.load(&source.name).filter(|_| planner.is_below_migration_limit(&source.name))?;
     let candidates = candidates(planner, source, &load);
-    let is_usable = |node: &&Node| node.name != source.name && planner.has_turn(&node.name);
+    let is_usable = |node: &&Node| node.name != source.name && planner.is_below_migration_limit(&node.name);
     let targets: Vec<&Node> = targets.iter().copied().filter(is_usable).take(TARGETS_MAX).collect();
-    for window in targets.chunks(TARGETS).filter(|_| !candidates.is_empty()) {
+    for window in targets.chunks(TARGET_BATCH_SIZE).filter(|_| !candidates.is_empty()) {
         let pairs = gainful_pairs(planner, &load, &candidates, window);
-        planner.spend(TARGETS + pairs.len() / 4);
+        planner.spend(TARGET_BATCH_SIZE + pairs.len() / 4);
         if let Some((gain, candidate, target)) =
             pairs.iter().find(|(_, one, target)| admits(planner, one, (source, &load), target))
         {
-            let reason = reason(source, &load, &candidate.demand, (target, planner.room.load(&target.name)?));
+            let reason =
+                reason(source, &load, &candidate.demand, (target, planner.snapshot.load(&target.name)?));
             return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
         }
         if planner.is_done() {
@@ -91,8 +96,8 @@ fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a 
         }
     }
     for candidate in &candidates {
-        planner.block(candidate.task, |planner| {
-            why_no_relief(planner, candidate.task, &candidate.constraints, source)
+        planner.record_blocked(candidate.task, |planner| {
+            explain_no_relief(planner, candidate.task, &candidate.constraints, source)
         });
     }
     None
@@ -101,7 +106,7 @@ fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a 
 /// Returns the migratable tasks whose departure would lower the node's cost the most.
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
     let relief = |task: &'a Task| {
-        let measured = planner.room.loads().task(&task.id)?;
+        let measured = planner.snapshot.loads().task(&task.id)?;
         let is_known = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
         let relief = load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
         (is_known && relief > 0.0).then_some((relief, task, measured.demand))
@@ -111,13 +116,14 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     helping.sort_by(|one, other| other.0.total_cmp(&one.0));
     // Small tasks fit where large ones don't, so take from both ends of the list.
     let ends = (0..helping.len())
-        .map(|nth| if nth < CANDIDATES { nth } else { helping.len() - 1 - (nth - CANDIDATES) });
+        .map(|nth| if nth < CANDIDATE_TASKS { nth } else { helping.len() - 1 - (nth - CANDIDATE_TASKS) });
     let movable = |at: usize| {
         let (relief, task, demand) = helping[at];
-        let constraints = planner.movable(task).map_err(|why| planner.block(task, |_| why)).ok()?;
+        let constraints =
+            planner.check_migratable(task).map_err(|why| planner.record_blocked(task, |_| why)).ok()?;
         Some(Candidate { task, demand, relief, constraints })
     };
-    ends.filter_map(movable).take(CANDIDATES + 4).collect()
+    ends.filter_map(movable).take(CANDIDATE_TASKS + 4).collect()
 }
 
 /// Returns the (gain, task, target) combinations whose gain exceeds the migration's price, best first.
@@ -129,7 +135,7 @@ fn gainful_pairs<'a, 'c>(
 ) -> Vec<(f32, &'c Candidate<'a>, &'a Node)> {
     let mut pairs = Vec::new();
     for &target in targets {
-        let Some(load) = planner.room.load(&target.name).filter(|load| takes_load(load, source)) else {
+        let Some(load) = planner.snapshot.load(&target.name).filter(|load| accepts_load(load, source)) else {
             continue;
         };
         let gains =
@@ -139,14 +145,14 @@ fn gainful_pairs<'a, 'c>(
     // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's demand is
     // underestimated.
     pairs.sort_by_cached_key(|(gain, _, target)| {
-        (Reverse(gain.to_bits()), planner.room.load(&target.name).map(NodeLoad::permille))
+        (Reverse(gain.to_bits()), planner.snapshot.load(&target.name).map(NodeLoad::utilization_permille))
     });
     pairs
 }
 
 /// Whether `target` may take load from `source`. A saturated node's real demand is unknown, so it is used
 /// only to relieve a memory shortage.
-fn takes_load(target: &NodeLoad, source: &NodeLoad) -> bool {
+fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
@@ -158,15 +164,16 @@ fn admits(
     (source, load): (&Node, &NodeLoad),
     target: &Node,
 ) -> bool {
-    let (room, constraints) = (&planner.room, &one.constraints);
+    let (snapshot, constraints) = (&planner.snapshot, &one.constraints);
     // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the balancer
     // would cycle.
     let causes_shortage =
-        room.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
+        snapshot.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
     (load.is_short_of_memory()
         || (!causes_shortage
-            && constraints.fit(room, target).above_load() <= constraints.fit(room, source).above_load()))
-        && constraints.check(room, target, When::Now).is_ok()
+            && constraints.fit(snapshot, target).above_load()
+                <= constraints.fit(snapshot, source).above_load()))
+        && constraints.check(snapshot, target, Horizon::Now).is_ok()
         && planner.accepts(constraints, target)
 }
 
@@ -187,7 +194,7 @@ fn reason(
     let peak =
         (0..load.demand.cpu.len()).rev().max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
     let (at, tense) =
-        if load.present_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
+        if load.current_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
     let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
     format!(
         "CPU: {source} {tense} {}, {target} at {}, the task needs {}",
@@ -198,19 +205,19 @@ fn reason(
 }
 
 /// Explains, with the costs involved, why a migratable task isn't migrated to relieve its node.
-pub(super) fn why_no_relief(
+pub(super) fn explain_no_relief(
     planner: &mut Planner<'_>,
     task: &Task,
     constraints: &Constraints,
     source: &Node,
 ) -> String {
     let (name, demand) = (&source.name, &constraints.demand);
-    let Some(load) = planner.room.load(name).copied() else {
+    let Some(load) = planner.snapshot.load(name).copied() else {
         return format!("{name} has reported no recent metrics");
     };
     let (relief, price) = (load.cost() - load.without(demand).cost(), planner.price(task, load.cores));
-    if load.cost() <= planner.least_price(load.cores) {
-        let when = if planner.room.loads().nodes.get(name) == Some(&load) {
+    if load.cost() <= planner.min_price(load.cores) {
+        let when = if planner.snapshot.loads().nodes.get(name) == Some(&load) {
             ""
         } else {
             " after the planned migrations"
@@ -228,14 +235,15 @@ pub(super) fn why_no_relief(
         );
     }
     let ranking = planner.rank(constraints.clone());
-    let added =
-        |node: &Node| planner.room.load(&node.name).map(|target| (target.added_cost(demand, &load), *target));
+    let added = |node: &Node| {
+        planner.snapshot.load(&node.name).map(|target| (target.added_cost(demand, &load), *target))
+    };
     let known = ranking.nodes().filter_map(|node| Some((node, added(node)?)));
     let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0)) else {
         return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
-    let (fit, target) = (|node| constraints.fit(&planner.room, node).above_load(), &best.name);
-    if !takes_load(&best_load, &load) {
+    let (fit, target) = (|node| constraints.fit(&planner.snapshot, node).above_load(), &best.name);
+    if !accepts_load(&best_load, &load) {
         format!("the best target node, {target}, is also saturated")
     } else if relief - added <= price {
         format!(

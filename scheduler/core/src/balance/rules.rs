@@ -2,9 +2,11 @@
 //! a rule, a migration restores it.
 
 use super::planner::Planner;
-use crate::load::KNEE;
-use crate::place::{Constraints, Fit, Needs, Ranking, check_affinity, check_selector, check_taints};
-use crate::refusal::Obstacle;
+use crate::load::COST_KNEE;
+use crate::place::{
+    Constraints, Ranking, SoftRuleScore, TaskRequirements, check_affinity, check_selector, check_taints,
+};
+use crate::refusal::PlacementBlocker;
 use crate::state::State;
 use dray_model::balancer::BalancerMode;
 use dray_model::spec::WorkloadKind;
@@ -13,7 +15,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// Number of recent migrations at which a task is no longer migrated for a soft rule.
-const RECENT_MAX: f32 = 2.5;
+const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
@@ -37,7 +39,7 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
             if planner.is_done() {
                 return;
             }
-            if let Err(broken) = check_own(planner, task, node) {
+            if let Err(broken) = check_current_node(planner, task, node) {
                 restore(planner, task, node, &broken);
             }
         }
@@ -76,24 +78,31 @@ pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
 }
 
 /// Checks that a task's current node meets its hard placement rules.
-pub(super) fn check_own(planner: &mut Planner<'_>, task: &Task, node: &Node) -> Result<(), Obstacle> {
+pub(super) fn check_current_node(
+    planner: &mut Planner<'_>,
+    task: &Task,
+    node: &Node,
+) -> Result<(), PlacementBlocker> {
     let Some(template) = planner.state.template(&task.id.workload, task.revision) else { return Ok(()) };
-    let needs = Needs { away_from: task.node.clone(), ..Needs::of_template(template) };
-    let constraints = Constraints::new(&planner.room, &task.id.workload, needs);
+    let needs =
+        TaskRequirements { source_node: task.node.clone(), ..TaskRequirements::of_template(template) };
+    let constraints = Constraints::new(&planner.snapshot, &task.id.workload, needs);
     planner.spend(if constraints.has_domains() { planner.state.nodes().len() } else { 2 });
-    constraints.check_own(&planner.room, node)
+    constraints.check_current_node(&planner.snapshot, node)
 }
 
 /// Migrates a task off a node that violates its rules. If anti-affinity is violated and the task can't
 /// migrate, migrates the conflicting tasks instead.
-fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken: &Obstacle) {
-    if !planner.has_turn(&node.name) {
+fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken: &PlacementBlocker) {
+    if !planner.is_below_migration_limit(&node.name) {
         return;
     }
     let reason = format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
     let Err(why) = evict(planner, task, &reason) else { return };
-    planner.block(task, |_| format!("{} violates the task's placement rules ({broken}), but {why}", node.name));
-    if let Obstacle::AntiAffinity { workload } = broken {
+    planner.record_blocked(task, |_| {
+        format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
+    });
+    if let PlacementBlocker::AntiAffinity { workload } = broken {
         let reason = format!(
             "placement rule: {} can't migrate off {} and has anti-affinity with {workload}",
             task.id, node.name
@@ -112,11 +121,14 @@ fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken
 /// # Errors
 /// A user-facing reason why the task can't migrate.
 pub(super) fn evict<'a>(planner: &mut Planner<'a>, task: &'a Task, reason: &str) -> Result<(), String> {
-    let constraints = planner.movable(task)?;
+    let constraints = planner.check_migratable(task)?;
     let ranking = planner.rank(constraints);
     let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
     let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
-    planner.migrate(task, &target.name, reason.into()).then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
+    planner
+        .migrate(task, &target.name, reason.into())
+        .then_some(())
+        .ok_or_else(|| "the plan has reached its migration limit".into())
 }
 
 /// Migrates tasks to preferred nodes and improves their spread. This is how a new node receives tasks in a
@@ -142,21 +154,26 @@ fn has_soft_rules(template: &Template) -> bool {
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
     let is_calm = |task: &Task| {
-        task.migration_record.recent(planner.now_ms) < RECENT_MAX && !planner.touched.contains(&task.id)
+        task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
+            && !planner.touched.contains(&task.id)
     };
     let mut tasks: Vec<_> = running(planner.state, workload)
-        .filter(|(task, node)| is_calm(task) && planner.has_turn(&node.name))
+        .filter(|(task, node)| is_calm(task) && planner.is_below_migration_limit(&node.name))
         .collect();
     planner.spend(tasks.len() / 2);
-    let any = Constraints::new(&planner.room, &workload.name, Needs::of_spec(&workload.spec));
+    let any = Constraints::new(&planner.snapshot, &workload.name, TaskRequirements::of_spec(&workload.spec));
     tasks.sort_by_cached_key(|(task, node)| {
-        (Reverse(any.fit(&planner.room, node)), task.migration_record.backoff_ms(planner.now_ms), &node.name)
+        (
+            Reverse(any.fit(&planner.snapshot, node)),
+            task.migration_history.backoff_ms(planner.now_ms),
+            &node.name,
+        )
     });
     tasks.dedup_by_key(|(_, node)| &node.name);
     tasks.into_iter().take(TRIES).any(|(task, source)| {
-        let Ok(constraints) = planner.movable(task) else { return false };
-        let here = constraints.fit(&planner.room, source);
-        let is_best = here == Fit { unmet_preferences: 0, in_domains: 0, siblings: 0 };
+        let Ok(constraints) = planner.check_migratable(task) else { return false };
+        let here = constraints.fit(&planner.snapshot, source);
+        let is_best = here == SoftRuleScore { unmet_preferences: 0, in_domains: 0, siblings: 0 };
         if is_best || planner.is_done() {
             return false;
         }
@@ -170,32 +187,41 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
 
 /// Finds a node that meets the task's soft rules better. User-defined rules outrank load, but the default
 /// spread across nodes never selects a contended node.
-fn better_node<'a>(planner: &Planner<'a>, ranking: &Ranking<'a>, here: Fit) -> Option<(&'a Node, Fit)> {
-    let (room, constraints) = (&planner.room, &ranking.constraints);
+fn better_node<'a>(
+    planner: &Planner<'a>,
+    ranking: &Ranking<'a>,
+    here: SoftRuleScore,
+) -> Option<(&'a Node, SoftRuleScore)> {
+    let (snapshot, constraints) = (&planner.snapshot, &ranking.constraints);
     let consolidates = planner.state.balancer().mode == BalancerMode::Consolidate;
-    let is_better = |(node, there): &(&Node, Fit)| {
-        let after = room.load(&node.name).map(|load| load.with(&constraints.demand));
+    let is_better = |(node, there): &(&Node, SoftRuleScore)| {
+        let after = snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
         let is_calm = after.is_none_or(|load| {
             !load.is_saturated
-                && load.present_cpu_cost() == 0.0
-                && load.cost() < planner.least_price(load.cores)
+                && load.current_cpu_cost() == 0.0
+                && load.cost() < planner.min_price(load.cores)
         });
-        let is_wanted = !consolidates || (there.siblings == 0 && room.is_in_use(&node.name));
-        let meets_rules_better = Fit { siblings: here.siblings, ..*there } < here;
+        let is_wanted = !consolidates || (there.siblings == 0 && snapshot.is_in_use(&node.name));
+        let meets_rules_better = SoftRuleScore { siblings: here.siblings, ..*there } < here;
         *there < here
             // Stay well below a memory shortage, because relieving one would break the rule again.
-            && after.is_none_or(|load| load.memory_share() <= KNEE)
+            && after.is_none_or(|load| load.memory_share() <= COST_KNEE)
             && (meets_rules_better || (is_calm && is_wanted))
     };
-    let usable =
-        ranking.nodes().filter(|node| planner.has_turn(&node.name) && planner.accepts(constraints, node));
+    let usable = ranking
+        .nodes()
+        .filter(|node| planner.is_below_migration_limit(&node.name) && planner.accepts(constraints, node));
     usable
-        .map(|node| (node, constraints.fit(room, node)))
+        .map(|node| (node, constraints.fit(snapshot, node)))
         .take_while(|(_, there)| there.above_load() <= here.above_load())
         .find(is_better)
 }
 
-fn reason(workload: &Workload, (source, here): (&Node, Fit), (target, there): (&Node, Fit)) -> String {
+fn reason(
+    workload: &Workload,
+    (source, here): (&Node, SoftRuleScore),
+    (target, there): (&Node, SoftRuleScore),
+) -> String {
     let (name, source, target) = (&workload.name, &source.name, &target.name);
     if there.unmet_preferences < here.unmet_preferences {
         format!("node affinity: {name} prefers {target} to {source}")

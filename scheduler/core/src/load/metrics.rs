@@ -4,15 +4,15 @@
 //! Nodes aren't trusted: a report counts only for the node's own tasks, and is clamped to the node's
 //! capacity.
 
-use super::{Demand, Loads, NodeLoad, TaskLoad};
+use super::{ClusterLoad, Demand, NodeLoad, TaskLoad};
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::usage::{History, NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};
+use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories, UsageHistory};
 use dray_model::{Node, Task, TaskPhase};
 use std::collections::BTreeMap;
 
 /// Age at which a node's last report is stale, which excludes the node from balancing.
-const STALE_MS: u64 = 3 * REPORT_INTERVAL_MS;
+const REPORT_STALE_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// Minimum interval between a node's reports. More frequent reports are dropped.
 const REPORT_GAP_MS: u64 = 1_000;
 /// How far ahead memory growth is extrapolated: about the time that a decision and a migration take.
@@ -25,7 +25,7 @@ const GROWTH_MAX: f32 = 0.25;
 pub struct Metrics {
     nodes: BTreeMap<NodeName, LastReport>,
     /// Each task's usage history, with the node that last reported it.
-    tasks: BTreeMap<TaskId, (NodeName, History)>,
+    tasks: BTreeMap<TaskId, (NodeName, UsageHistory)>,
 }
 
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ struct LastReport {
     at_ms: u64,
     is_saturated: bool,
     total: TaskUsage,
-    other: History,
+    other: UsageHistory,
 }
 
 impl Metrics {
@@ -46,15 +46,15 @@ impl Metrics {
         (mut usage, mut remembered): (NodeUsage, UsageHistories),
         now_ms: u64,
     ) -> UsageHistories {
-        let (name, capacity, mut arrived) = (&node.name, node.about.capacity, UsageHistories::default());
+        let (name, capacity, mut arrived) = (&node.name, node.info.capacity, UsageHistories::default());
         if self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS) {
             return arrived;
         }
         usage.tasks.retain(|task, _| state.usage(name).tasks.contains(task));
         usage.clamp(capacity);
         let (is_saturated, total) = (usage.is_saturated(capacity), usage.total());
-        let recall = |history: Option<History>| {
-            let mut history = history.unwrap_or_else(|| History::before(now_ms));
+        let recall = |history: Option<UsageHistory>| {
+            let mut history = history.unwrap_or_else(|| UsageHistory::before(now_ms));
             history.clamp(capacity);
             history
         };
@@ -94,9 +94,11 @@ impl Metrics {
         state: &'a State,
         node: &'a NodeName,
         now_ms: u64,
-    ) -> impl Iterator<Item = (&'a TaskId, &'a History)> {
+    ) -> impl Iterator<Item = (&'a TaskId, &'a UsageHistory)> {
         let tasks = self.recent(node, now_ms).into_iter().flat_map(|_| state.tasks_on(node));
-        tasks.filter(|task| runs(task)).filter_map(|task| Some((&task.id, &self.tasks.get(&task.id)?.1)))
+        tasks
+            .filter(|task| is_running(task))
+            .filter_map(|task| Some((&task.id, &self.tasks.get(&task.id)?.1)))
     }
 
     /// Returns a node's total usage. `None` if the node's last report is stale.
@@ -105,12 +107,12 @@ impl Metrics {
     }
 
     /// Computes the current load of all nodes and tasks.
-    pub fn loads(&self, state: &State, now_ms: u64) -> Loads {
+    pub fn loads(&self, state: &State, now_ms: u64) -> ClusterLoad {
         let node_load = |node: &Node| {
             let last =
                 self.recent(&node.name, now_ms).filter(|_| !node.silent && state.is_ready(&node.name))?;
-            let cores = node.about.capacity.cpu_millis.max(1) as f32 / 1000.0;
-            let memory_bytes = node.about.capacity.memory_bytes.max(1) as f32;
+            let cores = node.info.capacity.cpu_millis.max(1) as f32 / 1000.0;
+            let memory_bytes = node.info.capacity.memory_bytes.max(1) as f32;
             let demand = demand(&last.other, memory_bytes, now_ms);
             Some((
                 node.name.clone(),
@@ -139,16 +141,16 @@ impl Metrics {
             Some((task.id.clone(), TaskLoad { demand, span_ms: history.span_ms }))
         };
         let mut tasks = Vec::with_capacity(self.tasks.len());
-        tasks.extend(state.tasks().values().filter(|task| runs(task)).filter_map(task_load));
-        Loads { nodes, tasks, last_migration: state.migrations().keys().next_back().copied() }
+        tasks.extend(state.tasks().values().filter(|task| is_running(task)).filter_map(task_load));
+        ClusterLoad { nodes, tasks, last_migration: state.migrations().keys().next_back().copied() }
     }
 
     fn recent(&self, node: &NodeName, now_ms: u64) -> Option<&LastReport> {
-        self.nodes.get(node).filter(|last| now_ms <= last.at_ms + STALE_MS)
+        self.nodes.get(node).filter(|last| now_ms <= last.at_ms + REPORT_STALE_MS)
     }
 }
 
-fn runs(task: &Task) -> bool {
+fn is_running(task: &Task) -> bool {
     task.observed.phase == TaskPhase::Running
 }
 
@@ -159,7 +161,7 @@ fn memory_limit(state: &State, task: &Task) -> Option<f32> {
     containers.iter().map(|container| Some(container.resources.limits.memory?.0 as f32)).sum()
 }
 
-fn demand(history: &History, node_bytes: f32, now_ms: u64) -> Demand {
+fn demand(history: &UsageHistory, node_bytes: f32, now_ms: u64) -> Demand {
     let growth = (history.growth_bytes_per_s as f32 * LOOKAHEAD_S).min(GROWTH_MAX * node_bytes);
     Demand { cpu: history.series(now_ms), memory_bytes: history.last.unreclaimable_bytes as f32 + growth }
 }

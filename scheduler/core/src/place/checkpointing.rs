@@ -1,26 +1,30 @@
 //! Decides whether a checkpoint of a task can be taken.
-use crate::checkpoints::{chain, restorable, taking};
-use crate::place::checkpoint_terms;
+use crate::checkpoints::{chain, in_progress, restorable};
+use crate::place::checkpoint_params;
 use crate::place::waiting::reason;
-use crate::refusal::{Obstacle, Refusal};
+use crate::refusal::{PlacementBlocker, Refusal};
 use crate::state::State;
 use dray_model::checkpoint::CHAIN_MAX;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
-use dray_model::migration::Terms;
+use dray_model::migration::MigrationParams;
 use dray_model::node::Capabilities;
-use dray_model::{Desired, Liveness, Task, TaskPhase};
+use dray_model::{DesiredState, Liveness, Task, TaskPhase};
 
 /// Where and how to take a checkpoint that has passed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Begin {
+pub(crate) struct CheckpointPlan {
     /// The node that runs the task.
     pub(crate) node: NodeName,
     /// How it is done.
-    pub(crate) terms: Terms,
+    pub(crate) params: MigrationParams,
 }
 
 /// Checks whether a checkpoint of a task can be taken now: incremental on top of `base`, or else full.
-pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -> Result<Begin, Refusal> {
+pub(crate) fn check(
+    state: &State,
+    id: &TaskId,
+    base: Option<&CheckpointName>,
+) -> Result<CheckpointPlan, Refusal> {
     let unknown = || Refusal::UnknownTask { task: id.clone() };
     let task = state.task(id).ok_or_else(unknown)?;
     let workload = state.workload(&id.workload).ok_or_else(unknown)?;
@@ -29,8 +33,8 @@ pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -
     if let Some(base) = base {
         check_base(state, id, base)?;
     }
-    let terms = checkpoint_terms(&workload.spec.migration, capabilities);
-    Ok(Begin { node: node.clone(), terms })
+    let params = checkpoint_params(&workload.spec.migration, capabilities);
+    Ok(CheckpointPlan { node: node.clone(), params })
 }
 
 /// Checks that a task is running and not being stopped, paused, migrated or checkpointed. Returns its node.
@@ -39,16 +43,16 @@ pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeNa
     let Some(node) = &task.node else {
         return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
     };
-    if task.desired == Desired::Stop {
+    if task.desired == DesiredState::Stop {
         return Err(Refusal::Stopping { task: id() });
     }
     if task.paused {
         return Err(Refusal::Paused { task: id() });
     }
-    if let Some(migration) = task.migration.or_else(|| lent(state, &task.id)) {
-        return Err(Refusal::AlreadyMoving { task: id(), migration });
+    if let Some(migration) = task.migration.or_else(|| pending_postcopy(state, &task.id)) {
+        return Err(Refusal::AlreadyMigrating { task: id(), migration });
     }
-    if let Some(taking) = taking(state, &task.id) {
+    if let Some(taking) = in_progress(state, &task.id) {
         return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
     }
     if task.observed.phase != TaskPhase::Running && state.is_ready(node) {
@@ -58,18 +62,18 @@ pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeNa
 }
 
 /// The post-copy migration whose source still holds some of the task's memory, if any.
-fn lent(state: &State, task: &TaskId) -> Option<dray_model::MigrationId> {
-    state.migrations().values().find(|m| m.task == *task && m.lends()).map(|m| m.id)
+fn pending_postcopy(state: &State, task: &TaskId) -> Option<dray_model::MigrationId> {
+    state.migrations().values().find(|m| m.task == *task && m.is_postcopy_pending()).map(|m| m.id)
 }
 
 fn check_node<'a>(state: &'a State, task: &TaskId, name: &NodeName) -> Result<&'a Capabilities, Refusal> {
     let node = state.node(name).ok_or_else(|| Refusal::UnknownNode { node: name.clone() })?;
-    let obstacle = match node.liveness {
-        Liveness::Lost => Obstacle::Lost,
-        Liveness::Ready if node.about.capabilities.criu.is_empty() => Obstacle::NoCriu,
-        Liveness::Ready => return Ok(&node.about.capabilities),
+    let blocker = match node.liveness {
+        Liveness::Lost => PlacementBlocker::Lost,
+        Liveness::Ready if node.info.capabilities.criu.is_empty() => PlacementBlocker::NoCriu,
+        Liveness::Ready => return Ok(&node.info.capabilities),
     };
-    Err(Refusal::CannotCheckpoint { task: task.clone(), node: name.clone(), obstacle })
+    Err(Refusal::CannotCheckpoint { task: task.clone(), node: name.clone(), problem: blocker })
 }
 
 fn check_base(state: &State, task: &TaskId, name: &CheckpointName) -> Result<(), Refusal> {
@@ -79,7 +83,7 @@ fn check_base(state: &State, task: &TaskId, name: &CheckpointName) -> Result<(),
         return Err(Refusal::ForeignBase { base: name.clone(), of, task: task.clone() });
     }
     if chain(state, base).count() >= CHAIN_MAX {
-        return Err(Refusal::LongChain { base: name.clone() });
+        return Err(Refusal::ChainTooLong { base: name.clone() });
     }
     Ok(())
 }

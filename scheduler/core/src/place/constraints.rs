@@ -1,10 +1,10 @@
 //! Node filtering for one task, including the rules that depend on where other tasks run.
 
-use super::room::When;
-use super::{Needs, Room, check_suits, feasible_with};
+use super::snapshot::Horizon;
+use super::{ClusterSnapshot, TaskRequirements, check_node_matches, feasible_with};
 use crate::load::Demand;
-use crate::refusal::Obstacle;
-use crate::state::{Claim, Taken};
+use crate::refusal::PlacementBlocker;
+use crate::state::{Reservation, ResourceClaim};
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::placement::{Affinity, TopologySpread};
 use dray_model::{Liveness, MemoryBytes, Node, Task};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One task's requirements and placement rules, resolved against a cluster snapshot.
 #[derive(Debug, Clone)]
 pub(crate) struct Constraints {
-    pub(crate) needs: Needs,
+    pub(crate) needs: TaskRequirements,
     pub(crate) demand: Demand,
     workload: WorkloadName,
     /// Workloads with anti-affinity to or from this task's workload.
@@ -28,7 +28,7 @@ pub(crate) struct Constraints {
 
 /// How well a node meets a task's soft rules. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fit {
+pub(crate) struct SoftRuleScore {
     pub(crate) unmet_preferences: usize,
     /// Number of the workload's other tasks in the node's topology domains (zone, rack and so on).
     pub(crate) in_domains: u64,
@@ -36,7 +36,7 @@ pub(crate) struct Fit {
     pub(crate) siblings: u64,
 }
 
-impl Fit {
+impl SoftRuleScore {
     /// Returns the part of the score that outranks load: the user's rules, and whether the node already runs
     /// a replica of the workload.
     pub(crate) fn above_load(self) -> (usize, u64, bool) {
@@ -46,11 +46,15 @@ impl Fit {
 
 impl Constraints {
     /// Resolves the constraints of a task. Its demand is estimated from its resource requests.
-    pub(crate) fn new(room: &Room<'_>, workload: &WorkloadName, needs: Needs) -> Constraints {
-        let state = room.state();
+    pub(crate) fn new(
+        snapshot: &ClusterSnapshot<'_>,
+        workload: &WorkloadName,
+        needs: TaskRequirements,
+    ) -> Constraints {
+        let state = snapshot.state();
         let naming = |list: fn(&Affinity) -> &BTreeSet<WorkloadName>| {
             state
-                .with_neighbor_rules()
+                .workloads_with_affinity()
                 .filter(move |other| list(&other.spec.template.affinity).contains(workload))
                 .map(|other| other.name.clone())
         };
@@ -60,11 +64,12 @@ impl Constraints {
         let can_be_joined = |task: &Task| {
             let stays =
                 task.node.as_ref().and_then(|name| state.node(name)).is_some_and(|node| !node.draining);
-            stays && !state.is_vacant(task) && !state.has_ended(task)
+            stays && !state.is_vacant(task) && !state.has_exited(task)
         };
-        let runs = |partner: &&WorkloadName| room.adds(partner) || state.tasks_of(partner).any(can_be_joined);
+        let runs =
+            |partner: &&WorkloadName| snapshot.adds(partner) || state.tasks_of(partner).any(can_be_joined);
         let partners = needs.affinity.with.iter().filter(runs).cloned().collect();
-        let demand = Demand::steady(Taken::by(needs.amounts).weight);
+        let demand = Demand::steady(Reservation::of_requests(needs.amounts).weight);
         let mut new = Constraints {
             needs,
             demand,
@@ -78,20 +83,20 @@ impl Constraints {
             .needs
             .topology_spread
             .iter()
-            .map(|rule| (rule.clone(), new.count_domains(room, rule)))
+            .map(|rule| (rule.clone(), new.count_domains(snapshot, rule)))
             .collect();
         new
     }
 
     /// Counts the workload's other tasks per topology domain. Domains without an eligible node are left out,
     /// or a strict rule would wait for them forever.
-    fn count_domains(&self, room: &Room<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
+    fn count_domains(&self, snapshot: &ClusterSnapshot<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
-        for node in room.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
-            let Some(value) = node.about.labels.get(&rule.key) else { continue };
+        for node in snapshot.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
+            let Some(value) = node.info.labels.get(&rule.key) else { continue };
             let (count, is_open) = domains.entry(value).or_default();
-            *count += self.others(room, &node.name, &self.workload, When::AfterDepartures);
-            *is_open = *is_open || (node.is_open() && check_suits(&self.needs, node).is_ok());
+            *count += self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures);
+            *is_open = *is_open || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
         domains
             .into_iter()
@@ -107,41 +112,54 @@ impl Constraints {
     }
 
     /// Reserves capacity for the task on a node in the snapshot.
-    pub(crate) fn take(&self, room: &mut Room<'_>, node: &NodeName) {
-        let claim =
-            Claim { workload: &self.workload, amounts: self.needs.amounts, counted: &self.needs.counted };
-        room.add(node, claim, &self.demand);
-        room.held.insert(self.workload.clone());
+    pub(crate) fn reserve(&self, snapshot: &mut ClusterSnapshot<'_>, node: &NodeName) {
+        let claim = ResourceClaim {
+            workload: &self.workload,
+            amounts: self.needs.amounts,
+            counted: &self.needs.counted,
+        };
+        snapshot.add(node, claim, &self.demand);
+        snapshot.held.insert(self.workload.clone());
     }
 
     /// Whether the task's rules count a task that is only planned. `apply` would validate a migration without
     /// that task.
-    pub(crate) fn counts_held_task(&self, room: &Room<'_>) -> bool {
-        self.partners.iter().any(|partner| room.held.contains(partner))
-            || (self.has_domains() && room.held.contains(&self.workload))
+    pub(crate) fn counts_held_task(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
+        self.partners.iter().any(|partner| snapshot.held.contains(partner))
+            || (self.has_domains() && snapshot.held.contains(&self.workload))
     }
 
     /// Reserves capacity for the task on a node where it fits after pending departures, and returns that
     /// node.
-    pub(crate) fn hold<'a>(&self, room: &mut Room<'a>) -> Option<&'a NodeName> {
-        let node = room.being_left().find(|node| self.check(room, node, When::AfterDepartures).is_ok())?;
-        self.take(room, &node.name);
+    pub(crate) fn reserve_after_departures<'a>(
+        &self,
+        snapshot: &mut ClusterSnapshot<'a>,
+    ) -> Option<&'a NodeName> {
+        let node = snapshot
+            .nodes_with_departures()
+            .find(|node| self.check(snapshot, node, Horizon::AfterDepartures).is_ok())?;
+        self.reserve(snapshot, &node.name);
         Some(&node.name)
     }
 
     /// Reserves capacity on the task's nominated node, where other tasks were preempted for it, and returns
     /// when the task fits there. The task waits for that node because capacity elsewhere may have been freed
     /// for another task.
-    pub(crate) fn hold_nominated<'a>(
+    pub(crate) fn reserve_nominated<'a>(
         &self,
-        room: &mut Room<'a>,
+        snapshot: &mut ClusterSnapshot<'a>,
         task: &Task,
-    ) -> Option<(&'a NodeName, When)> {
-        let node = room.state().node(task.nominated_node.as_ref().filter(|name| !room.is_silent(name))?)?;
-        room.remove_stopping();
-        self.check(room, node, When::AfterDepartures).ok()?;
-        let when = if self.check(room, node, When::Now).is_ok() { When::Now } else { When::AfterDepartures };
-        self.take(room, &node.name);
+    ) -> Option<(&'a NodeName, Horizon)> {
+        let node =
+            snapshot.state().node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
+        snapshot.remove_stopping();
+        self.check(snapshot, node, Horizon::AfterDepartures).ok()?;
+        let when = if self.check(snapshot, node, Horizon::Now).is_ok() {
+            Horizon::Now
+        } else {
+            Horizon::AfterDepartures
+        };
+        self.reserve(snapshot, &node.name);
         Some((&node.name, when))
     }
 
@@ -149,21 +167,26 @@ impl Constraints {
     ///
     /// # Errors
     /// The first blocker found. Permanent blockers are checked before transient ones.
-    pub(crate) fn check(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
-        feasible_with(&self.needs, node, room.free(node, when))?;
+    pub(crate) fn check(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+        when: Horizon,
+    ) -> Result<(), PlacementBlocker> {
+        feasible_with(&self.needs, node, snapshot.free(node, when))?;
         for (resource, &needs) in &self.needs.counted {
-            let free = room.free_count(node, resource, when);
+            let free = snapshot.free_count(node, resource, when);
             if needs > free {
-                return Err(Obstacle::Counted { resource: resource.clone(), needs, free });
+                return Err(PlacementBlocker::Counted { resource: resource.clone(), needs, free });
             }
         }
         // A pinned task starts on its node regardless of neighbors, and migrates from there.
-        if self.needs.home.is_none() {
-            self.check_neighbors(room, node, when)?;
+        if self.needs.pinned.is_none() {
+            self.check_neighbors(snapshot, node, when)?;
         }
-        let load = room.load(&node.name).filter(|_| self.needs.away_from.is_some());
+        let load = snapshot.load(&node.name).filter(|_| self.needs.source_node.is_some());
         match load.map(|load| load.memory_headroom_bytes()).filter(|free| *free < self.demand.memory_bytes) {
-            Some(free) => Err(Obstacle::MemoryInUse {
+            Some(free) => Err(PlacementBlocker::MemoryInUse {
                 needs: mebibytes(self.demand.memory_bytes),
                 free: mebibytes(free),
             }),
@@ -172,15 +195,24 @@ impl Constraints {
     }
 
     /// Checks that the task's current node still meets its hard rules.
-    pub(crate) fn check_own(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
-        check_suits(&self.needs, node)?;
-        self.check_neighbors(room, node, When::AfterDepartures)
+    pub(crate) fn check_current_node(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> Result<(), PlacementBlocker> {
+        check_node_matches(&self.needs, node)?;
+        self.check_neighbors(snapshot, node, Horizon::AfterDepartures)
     }
 
-    fn check_neighbors(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
-        self.check_company(room, node)?;
-        match self.avoided.iter().find(|avoided| self.others(room, &node.name, avoided, when) > 0) {
-            Some(workload) => Err(Obstacle::AntiAffinity { workload: workload.clone() }),
+    fn check_neighbors(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+        when: Horizon,
+    ) -> Result<(), PlacementBlocker> {
+        self.check_affinity_and_spread(snapshot, node)?;
+        match self.avoided.iter().find(|avoided| self.others(snapshot, &node.name, avoided, when) > 0) {
+            Some(workload) => Err(PlacementBlocker::AntiAffinity { workload: workload.clone() }),
             None => Ok(()),
         }
     }
@@ -191,60 +223,76 @@ impl Constraints {
     }
 
     /// Whether the task must run with `workload` and the node has at most one task of that workload left.
-    pub(crate) fn depends_on_last(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName) -> bool {
-        self.partners.contains(workload) && room.count(node, workload, When::AfterDepartures) <= 1
+    pub(crate) fn depends_on_last(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &NodeName,
+        workload: &WorkloadName,
+    ) -> bool {
+        self.partners.contains(workload) && snapshot.count(node, workload, Horizon::AfterDepartures) <= 1
     }
 
     /// Whether the node runs a task that must be co-located with this task's workload, but no task of that
     /// workload.
-    pub(crate) fn is_awaited(&self, room: &Room<'_>, node: &NodeName) -> bool {
-        let has = |workload| self.others(room, node, workload, When::AfterDepartures) > 0;
+    pub(crate) fn is_awaited(&self, snapshot: &ClusterSnapshot<'_>, node: &NodeName) -> bool {
+        let has = |workload| self.others(snapshot, node, workload, Horizon::AfterDepartures) > 0;
         self.followers.iter().any(has) && !has(&self.workload)
     }
 
     /// Checks the inter-task rules that removing tasks from the node can't satisfy: `affinity.with` and
     /// strict topology spread.
-    pub(crate) fn check_company(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
-        if self.needs.home.is_some() {
+    pub(crate) fn check_affinity_and_spread(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> Result<(), PlacementBlocker> {
+        if self.needs.pinned.is_some() {
             return Ok(());
         }
-        let is_missing =
-            |partner: &&WorkloadName| self.others(room, &node.name, partner, When::AfterDepartures) == 0;
+        let is_missing = |partner: &&WorkloadName| {
+            self.others(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0
+        };
         if let Some(workload) = self.partners.iter().find(is_missing) {
-            return Err(Obstacle::Affinity { workload: workload.clone() });
+            return Err(PlacementBlocker::Affinity { workload: workload.clone() });
         }
         for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
             let value = node
-                .about
+                .info
                 .labels
                 .get(&rule.key)
-                .ok_or_else(|| Obstacle::Label { label: rule.key.clone() })?;
+                .ok_or_else(|| PlacementBlocker::Label { label: rule.key.clone() })?;
             if counts.get(value) > counts.values().min() {
-                return Err(Obstacle::Skew { key: rule.key.clone() });
+                return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }
         }
         Ok(())
     }
 
     /// Scores a node by the task's soft rules. A node without a spread rule's label ranks below all domains.
-    pub(crate) fn fit(&self, room: &Room<'_>, node: &Node) -> Fit {
-        let labels = &node.about.labels;
+    pub(crate) fn fit(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> SoftRuleScore {
+        let labels = &node.info.labels;
         let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels.get(&rule.key)
         {
             Some(value) => counts.get(value).copied().unwrap_or(0),
             None => u32::MAX.into(),
         };
-        Fit {
+        SoftRuleScore {
             unmet_preferences: self.needs.affinity.preferred().filter(|rule| !rule.selects(labels)).count(),
             in_domains: self.domains.iter().map(in_domain).sum(),
-            siblings: self.others(room, &node.name, &self.workload, When::AfterDepartures),
+            siblings: self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures),
         }
     }
 
     /// Counts a workload's tasks on a node, excluding the task being placed.
-    fn others(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName, when: When) -> u64 {
-        let is_itself = *workload == self.workload && self.needs.away_from.as_ref() == Some(node);
-        room.count(node, workload, when).saturating_sub(is_itself.into())
+    fn others(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &NodeName,
+        workload: &WorkloadName,
+        when: Horizon,
+    ) -> u64 {
+        let is_itself = *workload == self.workload && self.needs.source_node.as_ref() == Some(node);
+        snapshot.count(node, workload, when).saturating_sub(is_itself.into())
     }
 }
 

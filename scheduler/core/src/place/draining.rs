@@ -1,11 +1,11 @@
 //! Drain planning: which tasks leave a node, in which order, and which are blocked.
 
-use super::{Room, Wish, check_move_within, check_open, leftovers};
-use crate::moves::given_up;
-use crate::outcome::Blocked;
+use super::{ClusterSnapshot, MigrationRequest, check_migration_in, check_schedulable, leftovers};
+use crate::disruption_budget::check_disruption_budget;
+use crate::migration_group::drain_retries_exhausted;
+use crate::outcome::BlockedTask;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
-use crate::spares::check_serving;
 use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::spec::MigrationOverrides;
@@ -16,28 +16,28 @@ use std::cmp::Reverse;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainPlan {
     /// Tasks, and slots with idle volumes, that will leave the node.
-    pub moving: Vec<TaskId>,
+    pub leaving: Vec<TaskId>,
     /// Tasks and slots that can't leave the node, with the reasons.
-    pub blocked: Vec<Blocked>,
+    pub blocked: Vec<BlockedTask>,
 }
 
 /// Simulates a whole drain, with the same order and target choices as a real drain.
-pub fn plan_drain(mut room: Room<'_>, node: &NodeName) -> DrainPlan {
-    let (state, mut plan) = (room.state(), DrainPlan::default());
+pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPlan {
+    let (state, mut plan) = (snapshot.state(), DrainPlan::default());
     let check =
-        |task: &Task| (task.id.clone(), check_leaves(&mut room, task).err().map(|why| why.to_string()));
+        |task: &Task| (task.id.clone(), check_leaves(&mut snapshot, task).err().map(|why| why.to_string()));
     for (task, blocker) in
         to_drain(state, node).into_iter().map(check).chain(idle_volumes_to_drain(state, node))
     {
         match blocker {
-            None => plan.moving.push(task),
-            Some(reason) => plan.blocked.push(Blocked { task, reason }),
+            None => plan.leaving.push(task),
+            Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
         }
     }
     plan.blocked.sort_by(|one, other| one.task.cmp(&other.task));
-    plan.moving.sort();
+    plan.leaving.sort();
     // A slot can appear more than once if it has detached volumes.
-    plan.moving.dedup();
+    plan.leaving.dedup();
     plan
 }
 
@@ -45,7 +45,7 @@ pub fn plan_drain(mut room: Room<'_>, node: &NodeName) -> DrainPlan {
 /// first, while there is still capacity for them.
 pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
     let mut tasks: Vec<_> =
-        state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_seated(task)).collect();
+        state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_daemon_task(task)).collect();
     tasks.sort_by_cached_key(|task| Reverse(state.needs(&task.id).memory_bytes));
     tasks
 }
@@ -71,41 +71,44 @@ fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<
 ///
 /// # Errors
 /// The reason why the task can't leave the node.
-fn check_leaves(room: &mut Room<'_>, task: &Task) -> Result<(), Refusal> {
-    if has_nothing_to_carry(room.state(), task) {
+fn check_leaves(snapshot: &mut ClusterSnapshot<'_>, task: &Task) -> Result<(), Refusal> {
+    if has_no_state_to_migrate(snapshot.state(), task) {
         return Ok(());
     }
-    if let Some(failed) = given_up(room.state(), task) {
+    if let Some(failed) = drain_retries_exhausted(snapshot.state(), task) {
         return Err(failed);
     }
-    check_serving(room.state(), task)?;
+    check_disruption_budget(snapshot.state(), task)?;
     let overrides = MigrationOverrides::default();
-    match check_move_within(room, Wish { task: &task.id, target: None, overrides: &overrides }) {
+    match check_migration_in(
+        snapshot,
+        MigrationRequest { task: &task.id, target: None, overrides: &overrides },
+    ) {
         Ok(way) => {
-            room.migrate(task, &way.target);
+            snapshot.migrate(task, &way.target);
             Ok(())
         }
         // These conditions are transient: afterwards the task is gone or can migrate.
         Err(
-            Refusal::AlreadyMoving { .. }
+            Refusal::AlreadyMigrating { .. }
             | Refusal::Stopping { .. }
             | Refusal::BeingCheckpointed { .. }
             | Refusal::NotRunning { phase: TaskPhase::Preparing, .. },
         ) => Ok(()),
-        Err(Refusal::NoTarget { .. }) if is_being_cleaned_up(room.state(), task) => Ok(()),
+        Err(Refusal::NoTarget { .. }) if is_being_cleaned_up(snapshot.state(), task) => Ok(()),
         Err(refusal) => Err(refusal),
     }
 }
 
 /// Whether a schedulable node has yet to clean up after an earlier migration of the task.
 fn is_being_cleaned_up(state: &State, task: &Task) -> bool {
-    let open = |name: &NodeName| state.node(name).is_some_and(|node| check_open(node).is_ok());
+    let open = |name: &NodeName| state.node(name).is_some_and(|node| check_schedulable(node).is_ok());
     leftovers(state, &task.id).iter().any(|(name, _)| open(name))
 }
 
 /// Whether a task can restart on another node without losing state: it has failed or is in restart backoff,
 /// and has no volumes.
-pub(crate) fn has_nothing_to_carry(state: &State, task: &Task) -> bool {
+pub(crate) fn has_no_state_to_migrate(state: &State, task: &Task) -> bool {
     match task.observed.phase {
         TaskPhase::BackOff | TaskPhase::Failed => state.carried_volumes(&task.id).next().is_none(),
         TaskPhase::Pending

@@ -1,44 +1,44 @@
 //! Warnings for users about workloads that can't be scheduled. This module makes no placement decisions.
 
-use super::{Needs, Tally, feasible_with};
+use super::{FilterSummary, TaskRequirements, feasible_with};
 use crate::state::State;
 use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::node::About;
-use dray_model::resources::Amounts;
+use dray_model::node::NodeInfo;
+use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 use std::collections::BTreeMap;
 
 /// Returns a warning if some tasks of a spec won't fit on any node. If the spec `replaces` the current tasks,
 /// their resources count as free.
-pub(crate) fn shortage(
+pub(crate) fn capacity_warning(
     state: &State,
     name: &WorkloadName,
     spec: &WorkloadSpec,
     replaces: bool,
 ) -> Option<String> {
-    let needs = Needs::of_spec(spec);
+    let needs = TaskRequirements::of_spec(spec);
     let wanted = if spec.kind == WorkloadKind::Service { spec.replicas } else { 1 };
     let mut missing = wanted;
-    let mut freed = BTreeMap::<&NodeName, Amounts>::new();
-    for task in state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_ended(task)) {
+    let mut freed = BTreeMap::<&NodeName, ResourceAmounts>::new();
+    for task in state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_exited(task)) {
         match task.node.as_ref().filter(|_| replaces) {
             Some(node) => {
                 // The replacement task reuses the volumes on this node.
-                let own = Amounts { disk_bytes: needs.amounts.disk_bytes, ..state.needs(&task.id) };
+                let own = ResourceAmounts { disk_bytes: needs.amounts.disk_bytes, ..state.needs(&task.id) };
                 freed.entry(node).and_modify(|sum| *sum = sum.plus(own)).or_insert(own);
             }
             None => missing = missing.saturating_sub(1),
         }
     }
-    let mut tally = Tally::default();
+    let mut tally = FilterSummary::default();
     for node in state.nodes().values() {
         if missing == 0 {
             break;
         }
         let mut free = state.free(node).plus(freed.get(&node.name).copied().unwrap_or_default());
         while missing > 0 {
-            if let Err(obstacle) = feasible_with(&needs, node, free) {
-                tally.count(&node.name, obstacle);
+            if let Err(blocker) = feasible_with(&needs, node, free) {
+                tally.count(&node.name, blocker);
                 break;
             }
             (free, missing) = (free.minus(needs.amounts), missing - 1);
@@ -54,7 +54,7 @@ pub(crate) fn shortage(
 /// Returns warnings about placement rules that have no effect or can't be satisfied in this cluster.
 pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Vec<String> {
     let Template { affinity, topology_spread, counted_resources, .. } = &spec.template;
-    let no_node = |has: &dyn Fn(&About) -> bool| !state.nodes().values().any(|node| has(&node.about));
+    let no_node = |has: &dyn Fn(&NodeInfo) -> bool| !state.nodes().values().any(|node| has(&node.info));
     let mut warnings = Vec::new();
     for rule in topology_spread.iter().filter(|rule| no_node(&|about| about.labels.contains_key(&rule.key))) {
         let key = &rule.key;

@@ -1,7 +1,7 @@
 //! Summarizes why nodes were filtered out, for example
 //! `0/3 nodes: 1 cordoned, 2 insufficient memory (needs 64Mi, 32Mi free) at best, on node-2`.
 
-use crate::refusal::Obstacle;
+use crate::refusal::PlacementBlocker;
 use dray_model::ids::NodeName;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,13 +9,13 @@ use std::fmt;
 /// Placement blockers of all nodes, counted by kind. For an insufficient resource, keeps the blocker of the
 /// node with the most free.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct FilterSummary {
     nodes: usize,
     fits: usize,
-    kinds: BTreeMap<(u8, String), (usize, Obstacle, NodeName)>,
+    kinds: BTreeMap<(u8, String), (usize, PlacementBlocker, NodeName)>,
 }
 
-impl Tally {
+impl FilterSummary {
     /// Counts a feasible node.
     pub fn count_fit(&mut self) {
         self.nodes += 1;
@@ -28,107 +28,114 @@ impl Tally {
     }
 
     /// Counts a node that was filtered out.
-    pub fn count(&mut self, node: &NodeName, obstacle: Obstacle) {
+    pub fn count(&mut self, node: &NodeName, blocker: PlacementBlocker) {
         self.nodes += 1;
-        let entry = self.kinds.entry(kind(&obstacle)).or_insert_with(|| (0, obstacle.clone(), node.clone()));
+        let entry =
+            self.kinds.entry(group_key(&blocker)).or_insert_with(|| (0, blocker.clone(), node.clone()));
         entry.0 += 1;
-        if obstacle.free() > entry.1.free() {
-            (entry.1, entry.2) = (obstacle, node.clone());
+        if blocker.free() > entry.1.free() {
+            (entry.1, entry.2) = (blocker, node.clone());
         }
     }
 }
 
-fn is_amount(obstacle: &Obstacle) -> bool {
+fn is_amount(blocker: &PlacementBlocker) -> bool {
     matches!(
-        obstacle,
-        Obstacle::Cpu { .. }
-            | Obstacle::Memory { .. }
-            | Obstacle::Pids { .. }
-            | Obstacle::Disk { .. }
-            | Obstacle::Counted { .. }
-            | Obstacle::MemoryInUse { .. }
+        blocker,
+        PlacementBlocker::Cpu { .. }
+            | PlacementBlocker::Memory { .. }
+            | PlacementBlocker::Pids { .. }
+            | PlacementBlocker::Disk { .. }
+            | PlacementBlocker::Counted { .. }
+            | PlacementBlocker::MemoryInUse { .. }
     )
 }
 
 /// Returns a blocker's grouping key: its display order, and the detail that distinguishes blockers of the
 /// same kind.
-fn kind(obstacle: &Obstacle) -> (u8, String) {
-    match obstacle {
-        Obstacle::Lost => (0, String::new()),
-        Obstacle::Cordoned => (1, String::new()),
-        Obstacle::Draining => (2, String::new()),
-        Obstacle::Label { label } => (3, label.clone()),
-        Obstacle::NoCriu => (4, String::new()),
-        Obstacle::OlderCriu { .. } => (5, String::new()),
-        Obstacle::CpuFeatures { lacks } => (6, lacks.clone()),
-        Obstacle::NoEngine => (7, String::new()),
-        Obstacle::Leftover { .. } => (8, String::new()),
-        Obstacle::VolumeLost { volume, .. } => (0, volume.to_string()),
-        Obstacle::Elsewhere { volume, .. } => (12, volume.to_string()),
-        Obstacle::HostPath { path } => (3, path.clone()),
-        Obstacle::DiskPressure => (15, String::new()),
-        Obstacle::NoPacketFilter => (14, String::new()),
-        Obstacle::NotShared { path } => (8, path.clone()),
-        Obstacle::Foreign { node } => (12, node.to_string()),
-        Obstacle::Cpu { .. } => (9, String::new()),
-        Obstacle::Memory { .. } => (10, String::new()),
-        Obstacle::Pids { .. } => (11, String::new()),
-        Obstacle::Disk { .. } => (13, String::new()),
-        Obstacle::Silent => (16, String::new()),
-        Obstacle::Selector { selector } => (17, selector.clone()),
-        Obstacle::Taint { taint } => (18, taint.clone()),
-        Obstacle::Affinity { workload } => (19, workload.to_string()),
-        Obstacle::AntiAffinity { workload } => (20, workload.to_string()),
-        Obstacle::Skew { key } => (21, key.clone()),
-        Obstacle::Counted { resource, .. } => (22, resource.clone()),
-        Obstacle::MemoryInUse { .. } => (23, String::new()),
+fn group_key(blocker: &PlacementBlocker) -> (u8, String) {
+    match blocker {
+        PlacementBlocker::Lost => (0, String::new()),
+        PlacementBlocker::Cordoned => (1, String::new()),
+        PlacementBlocker::Draining => (2, String::new()),
+        PlacementBlocker::Label { label } => (3, label.clone()),
+        PlacementBlocker::NoCriu => (4, String::new()),
+        PlacementBlocker::OlderCriu { .. } => (5, String::new()),
+        PlacementBlocker::CpuFeatures { lacks } => (6, lacks.clone()),
+        PlacementBlocker::NoDirtyTracking => (7, String::new()),
+        PlacementBlocker::Leftover { .. } => (8, String::new()),
+        PlacementBlocker::VolumeLost { volume, .. } => (0, volume.to_string()),
+        PlacementBlocker::VolumeOnOtherNode { volume, .. } => (12, volume.to_string()),
+        PlacementBlocker::HostPath { path } => (3, path.clone()),
+        PlacementBlocker::DiskPressure => (15, String::new()),
+        PlacementBlocker::NoFirewall => (14, String::new()),
+        PlacementBlocker::NotShared { path } => (8, path.clone()),
+        PlacementBlocker::BoundToOtherNode { node } => (12, node.to_string()),
+        PlacementBlocker::Cpu { .. } => (9, String::new()),
+        PlacementBlocker::Memory { .. } => (10, String::new()),
+        PlacementBlocker::Pids { .. } => (11, String::new()),
+        PlacementBlocker::Disk { .. } => (13, String::new()),
+        PlacementBlocker::Silent => (16, String::new()),
+        PlacementBlocker::Selector { selector } => (17, selector.clone()),
+        PlacementBlocker::Taint { taint } => (18, taint.clone()),
+        PlacementBlocker::Affinity { workload } => (19, workload.to_string()),
+        PlacementBlocker::AntiAffinity { workload } => (20, workload.to_string()),
+        PlacementBlocker::Skew { key } => (21, key.clone()),
+        PlacementBlocker::Counted { resource, .. } => (22, resource.clone()),
+        PlacementBlocker::MemoryInUse { .. } => (23, String::new()),
     }
 }
 
 /// Formats a blocker as one item of the summary.
-fn item(obstacle: &Obstacle) -> String {
-    match obstacle {
-        Obstacle::Lost => "lost".into(),
-        Obstacle::Cordoned => "cordoned".into(),
-        Obstacle::Draining => "draining".into(),
-        Obstacle::DiskPressure => "under disk pressure".into(),
-        Obstacle::Label { label } => format!("without label {label}"),
-        Obstacle::NoCriu => "without CRIU".into(),
-        Obstacle::OlderCriu { .. } => "with an older CRIU".into(),
-        Obstacle::CpuFeatures { lacks } => format!("without CPU features {lacks}"),
-        Obstacle::NoEngine => "without a dirty page tracking method in common with the source".into(),
-        Obstacle::Leftover { .. } => "still cleaning up an earlier migration".into(),
-        Obstacle::VolumeLost { volume, node } => format!("lost with volume {volume} ({node})"),
-        Obstacle::HostPath { path } => format!("without host path {path} (see `host_paths` in the node agent's config)"),
-        Obstacle::NoPacketFilter => "without a firewall, which `allowFrom` and `egress` require".into(),
-        Obstacle::NotShared { path } => format!("not sharing host path {path} with the source"),
-        Obstacle::Foreign { node } => format!("other than the daemon task's node ({node})"),
-        Obstacle::Elsewhere { volume, node } => format!("without volume {volume}, which is on {node}"),
-        Obstacle::Cpu { .. }
-        | Obstacle::Memory { .. }
-        | Obstacle::Pids { .. }
-        | Obstacle::Disk { .. }
-        | Obstacle::Counted { .. }
-        | Obstacle::MemoryInUse { .. } => obstacle.to_string(),
-        Obstacle::Silent => "silent".into(),
-        Obstacle::Selector { selector } => format!("not matching `{selector}`"),
-        Obstacle::Taint { taint } => format!("with untolerated taint {taint}"),
-        Obstacle::Affinity { workload } => format!("without a task of {workload}"),
-        Obstacle::AntiAffinity { workload } => format!("with a task of {workload}"),
-        Obstacle::Skew { key } => format!("in a {key} that would violate topology spread"),
+fn describe(blocker: &PlacementBlocker) -> String {
+    match blocker {
+        PlacementBlocker::Lost => "lost".into(),
+        PlacementBlocker::Cordoned => "cordoned".into(),
+        PlacementBlocker::Draining => "draining".into(),
+        PlacementBlocker::DiskPressure => "under disk pressure".into(),
+        PlacementBlocker::Label { label } => format!("without label {label}"),
+        PlacementBlocker::NoCriu => "without CRIU".into(),
+        PlacementBlocker::OlderCriu { .. } => "with an older CRIU".into(),
+        PlacementBlocker::CpuFeatures { lacks } => format!("without CPU features {lacks}"),
+        PlacementBlocker::NoDirtyTracking => {
+            "without a dirty page tracking method in common with the source".into()
+        }
+        PlacementBlocker::Leftover { .. } => "still cleaning up an earlier migration".into(),
+        PlacementBlocker::VolumeLost { volume, node } => format!("lost with volume {volume} ({node})"),
+        PlacementBlocker::HostPath { path } => {
+            format!("without host path {path} (see `host_paths` in the node agent's config)")
+        }
+        PlacementBlocker::NoFirewall => "without a firewall, which `allowFrom` and `egress` require".into(),
+        PlacementBlocker::NotShared { path } => format!("not sharing host path {path} with the source"),
+        PlacementBlocker::BoundToOtherNode { node } => format!("other than the daemon task's node ({node})"),
+        PlacementBlocker::VolumeOnOtherNode { volume, node } => {
+            format!("without volume {volume}, which is on {node}")
+        }
+        PlacementBlocker::Cpu { .. }
+        | PlacementBlocker::Memory { .. }
+        | PlacementBlocker::Pids { .. }
+        | PlacementBlocker::Disk { .. }
+        | PlacementBlocker::Counted { .. }
+        | PlacementBlocker::MemoryInUse { .. } => blocker.to_string(),
+        PlacementBlocker::Silent => "silent".into(),
+        PlacementBlocker::Selector { selector } => format!("not matching `{selector}`"),
+        PlacementBlocker::Taint { taint } => format!("with untolerated taint {taint}"),
+        PlacementBlocker::Affinity { workload } => format!("without a task of {workload}"),
+        PlacementBlocker::AntiAffinity { workload } => format!("with a task of {workload}"),
+        PlacementBlocker::Skew { key } => format!("in a {key} that would violate topology spread"),
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for FilterSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.nodes {
             0 => write!(f, "no nodes available"),
             nodes => {
                 let items =
-                    self.kinds.values().map(|(count, obstacle, node)| match (is_amount(obstacle), count) {
-                        (true, 1) => format!("1 {} on {node}", item(obstacle)),
-                        (true, _) => format!("{count} {} at best, on {node}", item(obstacle)),
-                        (false, _) => format!("{count} {}", item(obstacle)),
+                    self.kinds.values().map(|(count, blocker, node)| match (is_amount(blocker), count) {
+                        (true, 1) => format!("1 {} on {node}", describe(blocker)),
+                        (true, _) => format!("{count} {} at best, on {node}", describe(blocker)),
+                        (false, _) => format!("{count} {}", describe(blocker)),
                     });
                 let items: Vec<String> = items.collect();
                 write!(f, "{}/{nodes} nodes: {}", self.fits, items.join(", "))
@@ -143,13 +150,15 @@ mod tests {
     use dray_model::resources::MemoryBytes;
 
     #[test]
-    fn obstacles_are_counted_and_the_best_amount_is_shown() {
-        let memory =
-            |free: u64| Obstacle::Memory { needs: MemoryBytes(64 << 20), free: MemoryBytes(free << 20) };
-        let mut tally = Tally::default();
+    fn counts_blockers_and_shows_best_amount() {
+        let memory = |free: u64| PlacementBlocker::Memory {
+            needs: MemoryBytes(64 << 20),
+            free: MemoryBytes(free << 20),
+        };
+        let mut tally = FilterSummary::default();
         assert_eq!(tally.to_string(), "no nodes available");
-        for (node, obstacle) in [("a", memory(16)), ("b", Obstacle::Cordoned), ("c", memory(32))] {
-            tally.count(&node.parse().unwrap(), obstacle);
+        for (node, blocker) in [("a", memory(16)), ("b", PlacementBlocker::Cordoned), ("c", memory(32))] {
+            tally.count(&node.parse().unwrap(), blocker);
         }
         assert_eq!(
             tally.to_string(),

@@ -1,8 +1,8 @@
 //! Explains why a task is pending. The reason is computed on demand and never written to the Raft log,
 //! because it changes whenever a node joins, leaves or fills up.
 
-use crate::checkpoints::start;
-use crate::place::{Constraints, Needs, Ranking, Room, When};
+use crate::checkpoints::start_source;
+use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
 use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::State;
 use dray_model::ids::{CheckpointName, WorkloadName};
@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 /// Computes pending reasons for many tasks of one state. A workload's tasks are usually pending for the same
 /// reason, so the reason is cached per workload.
 #[derive(Debug)]
-pub struct Reasons<'a> {
+pub struct PendingReasons<'a> {
     state: &'a State,
     common: BTreeMap<&'a WorkloadName, Option<String>>,
 }
 
-impl<'a> Reasons<'a> {
-    pub fn new(state: &'a State) -> Reasons<'a> {
-        Reasons { state, common: BTreeMap::new() }
+impl<'a> PendingReasons<'a> {
+    pub fn new(state: &'a State) -> PendingReasons<'a> {
+        PendingReasons { state, common: BTreeMap::new() }
     }
 
     /// Returns why a task isn't running: the message from its node, or the reason why it has no node. May be
@@ -30,10 +30,12 @@ impl<'a> Reasons<'a> {
         }
         let is_common = task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let why = match is_common {
-            true => {
-                self.common.entry(&task.id.workload).or_insert_with(|| why_waits(self.state, task)).clone()
-            }
-            false => why_waits(self.state, task),
+            true => self
+                .common
+                .entry(&task.id.workload)
+                .or_insert_with(|| pending_reason(self.state, task))
+                .clone(),
+            false => pending_reason(self.state, task),
         };
         why.unwrap_or_else(|| task.observed.message.clone())
     }
@@ -41,62 +43,66 @@ impl<'a> Reasons<'a> {
 
 /// Returns why a single task isn't running. May be empty.
 pub fn reason(state: &State, task: &Task) -> String {
-    Reasons::new(state).of(task)
+    PendingReasons::new(state).of(task)
 }
 
 /// Returns how many more tasks of a job may start under its `parallelism`. `None` means no limit.
-pub(crate) fn turns(state: &State, workload: &Workload) -> Option<usize> {
+pub(crate) fn remaining_parallelism(state: &State, workload: &Workload) -> Option<usize> {
     let job = workload.spec.job.as_ref()?;
     let runs = |task: &&Task| !state.is_vacant(task) && !state.is_done(task);
-    let running = state.wanted_of(workload).filter(runs).count();
+    let running = state.desired_tasks_of(workload).filter(runs).count();
     Some(usize::try_from(job.parallelism).unwrap_or(usize::MAX).saturating_sub(running))
 }
 
 /// Explains why a task is pending. Returns `None` if the task is about to be placed.
-pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
+pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if let Some(checkpoint) = &task.suspended {
-        return Some(suspended(state, checkpoint));
+        return Some(suspended_reason(state, checkpoint));
     }
     let workload = state.workload(&task.id.workload)?;
-    if let Some(job) = workload.spec.job.as_ref().filter(|_| turns(state, workload) == Some(0)) {
+    if let Some(job) =
+        workload.spec.job.as_ref().filter(|_| remaining_parallelism(state, workload) == Some(0))
+    {
         return Some(format!("queued: the job's parallelism is {}", job.parallelism));
     }
-    let needs = Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
-    if let Some(home) = needs.home.as_ref().filter(|home| !state.is_ready(&home.node)) {
+    let needs =
+        TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload));
+    if let Some(home) = needs.pinned.as_ref().filter(|home| !state.is_ready(&home.node)) {
         let volume = home.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
-        let failover = why_no_failover(state, task).unwrap_or_default();
+        let failover = failover_hint(state, task).unwrap_or_default();
         return Some(format!(
             "waiting for {}, which is lost{}{failover}",
             home.node,
             volume.unwrap_or_default()
         ));
     }
-    let mut room = Room::new(state);
-    let constraints = Constraints::new(&room, &workload.name, needs);
+    let mut snapshot = ClusterSnapshot::new(state);
+    let constraints = Constraints::new(&snapshot, &workload.name, needs);
     let waits_for = |node| format!("waiting for tasks to leave {node}");
-    if let Some((node, when)) = constraints.hold_nominated(&mut room, task) {
-        return (when != When::Now).then(|| waits_for(node));
+    if let Some((node, when)) = constraints.reserve_nominated(&mut snapshot, task) {
+        return (when != Horizon::Now).then(|| waits_for(node));
     }
-    if state.nodes().values().any(|node| constraints.check(&room, node, When::Now).is_ok()) {
+    if state.nodes().values().any(|node| constraints.check(&snapshot, node, Horizon::Now).is_ok()) {
         return None;
     }
-    room.remove_stopping();
-    if let Some(node) = constraints.hold(&mut room) {
+    snapshot.remove_stopping();
+    if let Some(node) = constraints.reserve_after_departures(&mut snapshot) {
         return Some(waits_for(node));
     }
-    let volume = constraints.needs.home.as_ref().and_then(|home| home.volume.as_ref());
-    let remedy =
-        volume.map(|volume| format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node"));
+    let volume = constraints.needs.pinned.as_ref().and_then(|home| home.volume.as_ref());
+    let remedy = volume.map(|volume| {
+        format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node")
+    });
     Some(format!(
         "unschedulable: {}{}",
-        Ranking::new(&room, constraints).tally(),
+        Ranking::new(&snapshot, constraints).tally(),
         remedy.unwrap_or_default()
     ))
 }
 
 /// Returns a message suffix that explains why a task with replicated volumes hasn't failed over, and what the
 /// user can do.
-fn why_no_failover(state: &State, task: &Task) -> Option<String> {
+fn failover_hint(state: &State, task: &Task) -> Option<String> {
     let group = VolumeGroup::of_slot(state, &task.id)
         .filter(|group| group.policy().is_some() || group.has_replicas())?;
     let blocker = match group.failover() {
@@ -112,15 +118,13 @@ fn why_no_failover(state: &State, task: &Task) -> Option<String> {
         FailoverBlocker::TooFarBehind { .. } => {
             format!("; run `clusterctl volume failover {}` to accept the data loss", task.id)
         }
-        FailoverBlocker::NoCompleteReplica => {
-            "; run `clusterctl get volumes` to check for older data".into()
-        }
+        FailoverBlocker::NoCompleteReplica => "; run `clusterctl get volumes` to check for older data".into(),
         FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
     };
     Some(format!(", and {blocker}{remedy}"))
 }
 
-fn suspended(state: &State, checkpoint: &CheckpointName) -> String {
+fn suspended_reason(state: &State, checkpoint: &CheckpointName) -> String {
     if state.checkpoint(checkpoint).is_some_and(|found| !found.deleted) {
         return format!(
             "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore {checkpoint}` to resume it"

@@ -2,19 +2,19 @@
 //! beyond retention.
 
 use super::Plan;
-use crate::checkpoints::{chain, is_at_hand, surplus};
+use crate::checkpoints::{chain, is_available, over_replicated};
 use crate::command::Op;
 use crate::place::checkpointing::check;
 use crate::state::State;
-use dray_model::checkpoint::{CHAIN_MAX, Origin};
+use dray_model::checkpoint::{CHAIN_MAX, CheckpointOrigin};
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::spec::CheckpointPolicy;
-use dray_model::{Checkpoint, CheckpointPhase, Desired, Task, TaskPhase};
+use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Fails checkpoints that have exceeded their deadline.
-pub(super) fn plan_ends(state: &State, now_ms: u64, plan: &mut Plan) {
+pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
     let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking);
     for late in taking.filter(|c| c.deadline_ms <= now_ms) {
         let limit = Duration::from_millis(late.deadline_ms.saturating_sub(late.created_ms));
@@ -24,13 +24,13 @@ pub(super) fn plan_ends(state: &State, now_ms: u64, plan: &mut Plan) {
 }
 
 /// Checkpoints created by a policy, grouped by task, newest last.
-type Made<'a> = BTreeMap<&'a TaskId, Vec<&'a Checkpoint>>;
+type PolicyCheckpoints<'a> = BTreeMap<&'a TaskId, Vec<&'a Checkpoint>>;
 
 /// Starts the periodic checkpoints that are due, at most one at a time per node.
 pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
-    let all = made(state);
-    let mut busy = busy(state);
-    for (task, policy) in under_policies(state) {
+    let all = checkpoints_by_task(state);
+    let mut busy = busy_nodes(state);
+    for (task, policy) in tasks_with_policy(state) {
         let made = all.get(&task.id).map(Vec::as_slice).unwrap_or_default();
         let idle = task.node.as_ref().filter(|node| !busy.contains(*node));
         let due = idle.filter(|_| is_due(task, policy, made, now_ms));
@@ -42,20 +42,20 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
 
 /// Deletes policy-created checkpoints of deleted tasks, and those beyond the policy's `keep` count.
 /// Checkpoints that can't currently be restored don't count towards `keep` and aren't pruned for it.
-pub(super) fn plan_surplus(state: &State, plan: &mut Plan) {
+pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     let restored: BTreeSet<_> = state.restoring().map(|(_, checkpoint)| checkpoint).collect();
     let mut delete = |checkpoint: &Checkpoint, reason: String| {
         if !restored.contains(&checkpoint.name) {
             plan.push(Op::DeleteCheckpoint { name: checkpoint.name.clone() }, reason);
         }
     };
-    for orphan in of_policies(state).filter(|c| !is_own(state, c)) {
+    for orphan in policy_checkpoints(state).filter(|c| !has_current_task(state, c)) {
         delete(orphan, format!("task {} no longer exists", orphan.subject.task));
     }
-    let all = made(state);
-    for (task, policy) in under_policies(state) {
+    let all = checkpoints_by_task(state);
+    for (task, policy) in tasks_with_policy(state) {
         let made = all.get(&task.id).into_iter().flatten();
-        let ready: Vec<_> = made.filter(|c| c.is_ready() && is_at_hand(state, c)).collect();
+        let ready: Vec<_> = made.filter(|c| c.is_ready() && is_available(state, c)).collect();
         let surplus = ready.len().saturating_sub(policy.keep as usize);
         for oldest in ready.into_iter().take(surplus) {
             delete(oldest, format!("the workload's checkpoint policy keeps only {}", policy.keep));
@@ -65,44 +65,44 @@ pub(super) fn plan_surplus(state: &State, plan: &mut Plan) {
 
 /// Releases checkpoint files on nodes that no longer need to hold them.
 pub(super) fn plan_releases(state: &State, plan: &mut Plan) {
-    if !surplus(state).is_empty() {
+    if !over_replicated(state).is_empty() {
         plan.push(Op::ReleaseFiles, "all intended holders have the checkpoint files");
     }
 }
 
-fn under_policies(state: &State) -> impl Iterator<Item = (&Task, CheckpointPolicy)> {
+fn tasks_with_policy(state: &State) -> impl Iterator<Item = (&Task, CheckpointPolicy)> {
     let workloads = state.workloads().values().filter(|workload| !workload.deleting);
     let policies = workloads.filter_map(|workload| Some((workload, workload.spec.checkpoint?)));
     policies.flat_map(|(workload, policy)| state.tasks_of(&workload.name).map(move |task| (task, policy)))
 }
 
-fn of_policies(state: &State) -> impl Iterator<Item = &Checkpoint> {
-    state.checkpoints().values().filter(|c| c.reason == Origin::Policy && !c.deleted)
+fn policy_checkpoints(state: &State) -> impl Iterator<Item = &Checkpoint> {
+    state.checkpoints().values().filter(|c| c.reason == CheckpointOrigin::Policy && !c.deleted)
 }
 
 /// Whether the checkpoint's task still exists and hasn't been replaced by a newer task of the same name.
-fn is_own(state: &State, checkpoint: &Checkpoint) -> bool {
+fn has_current_task(state: &State, checkpoint: &Checkpoint) -> bool {
     state.task(&checkpoint.subject.task).is_some_and(|task| task.created_ms <= checkpoint.created_ms)
 }
 
-fn made(state: &State) -> Made<'_> {
-    let mut made = Made::new();
-    let own = of_policies(state).filter(|c| is_own(state, c));
+fn checkpoints_by_task(state: &State) -> PolicyCheckpoints<'_> {
+    let mut made = PolicyCheckpoints::new();
+    let own = policy_checkpoints(state).filter(|c| has_current_task(state, c));
     own.for_each(|c| made.entry(&c.subject.task).or_default().push(c));
     made.values_mut().for_each(|all| all.sort_unstable_by_key(|c| (c.created_ms, &c.name)));
     made
 }
 
 /// Returns the nodes that are currently taking a periodic checkpoint.
-fn busy(state: &State) -> BTreeSet<&NodeName> {
+fn busy_nodes(state: &State) -> BTreeSet<&NodeName> {
     let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking);
-    taking.filter(|c| c.reason == Origin::Policy).map(|c| &c.node).collect()
+    taking.filter(|c| c.reason == CheckpointOrigin::Policy).map(|c| &c.node).collect()
 }
 
 /// Whether the checkpoint interval has elapsed since the last attempt or, if there was none, since the task
 /// started running.
 fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u64) -> bool {
-    let runs = task.desired == Desired::Run && task.observed.phase == TaskPhase::Running;
+    let runs = task.desired == DesiredState::Run && task.observed.phase == TaskPhase::Running;
     let every_ms = u64::try_from(policy.interval.as_millis()).unwrap_or(u64::MAX);
     let since_ms = made.last().map_or(task.observed.since_ms, |last| last.created_ms);
     runs && since_ms.saturating_add(every_ms) <= now_ms
@@ -125,7 +125,7 @@ fn plan_next(
         name: None,
         leave_running: true,
         base,
-        origin: Origin::Policy,
+        origin: CheckpointOrigin::Policy,
     };
     plan.push_for(&task.id, op, "due by the workload's checkpoint policy");
     true

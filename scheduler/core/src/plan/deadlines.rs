@@ -2,7 +2,7 @@
 
 use super::Plan;
 use crate::command::Op;
-use crate::moves::{self, may_be_forced};
+use crate::migration_group::{self, may_be_forced};
 use crate::state::State;
 use dray_model::{Liveness, Migration, MigrationPhase};
 use std::time::Duration;
@@ -12,12 +12,12 @@ const SOURCE_LOST_MAX_MS: u64 = 20_000;
 
 /// Forces or aborts each undecided migration that is past its deadline, and aborts those whose source is
 /// lost. Committed and aborted migrations have no deadline, because their task has exactly one owner.
-pub(super) fn plan_ends(state: &State, now_ms: u64, plan: &mut Plan) {
-    for members in moves::undecided(state) {
-        if let Some(forsaken) = members.iter().find(|m| is_forsaken(state, m, now_ms)) {
-            let failure = failure(state, forsaken);
+pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
+    for members in migration_group::undecided(state) {
+        if let Some(orphaned) = members.iter().find(|m| is_source_lost_too_long(state, m, now_ms)) {
+            let failure = failure_message(state, orphaned);
             plan.push(
-                Op::AbortMigration { id: forsaken.id, failure },
+                Op::AbortMigration { id: orphaned.id, failure },
                 "the source node has been lost for too long",
             );
             continue;
@@ -25,9 +25,12 @@ pub(super) fn plan_ends(state: &State, now_ms: u64, plan: &mut Plan) {
         let late = members.iter().find(|m| m.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms));
         let Some(late) = late else { continue };
         if may_be_forced(state, members.iter().copied()) {
-            plan.push(Op::ForceMigration { id: late.id }, "deadline exceeded; the migration policy forces completion");
+            plan.push(
+                Op::ForceMigration { id: late.id },
+                "deadline exceeded; the migration policy forces completion",
+            );
         } else {
-            let failure = failure(state, late);
+            let failure = failure_message(state, late);
             plan.push(Op::AbortMigration { id: late.id, failure }, "deadline exceeded");
         }
     }
@@ -35,16 +38,16 @@ pub(super) fn plan_ends(state: &State, now_ms: u64, plan: &mut Plan) {
 
 /// Whether a migration's source has been lost for too long. The source may have sent all data without
 /// notifying the leader, so the target gets a grace period to report that.
-fn is_forsaken(state: &State, migration: &Migration, now_ms: u64) -> bool {
+fn is_source_lost_too_long(state: &State, migration: &Migration, now_ms: u64) -> bool {
     let lost = state.node(&migration.source).filter(|node| node.liveness == Liveness::Lost);
     lost.is_some_and(|node| now_ms.saturating_sub(node.since_ms) >= SOURCE_LOST_MAX_MS)
 }
 
 /// Builds the failure message of a timed-out migration: which phase wasn't reached and, if known, why.
-fn failure(state: &State, late: &Migration) -> String {
-    let Migration { source, target, terms, phase, .. } = late;
+fn failure_message(state: &State, late: &Migration) -> String {
+    let Migration { source, target, params, phase, .. } = late;
     let limit = |ms| humantime::format_duration(Duration::from_millis(ms));
-    let (timeout, frozen) = (limit(terms.timeout_ms), limit(terms.frozen_ms(late.forced)));
+    let (timeout, frozen) = (limit(params.timeout_ms), limit(params.freeze_timeout_ms(late.forced)));
     if state.node(source).is_none_or(|node| node.liveness == Liveness::Lost) {
         return format!("source {source} was lost before {target} received all data (phase {phase:?})");
     }
@@ -60,7 +63,9 @@ fn failure(state: &State, late: &Migration) -> String {
             timeout, a larger downtimeBudget, onTimeout: force, or a time of lower load"
         ),
         MigrationPhase::Converged => {
-            format!("timed out: not frozen within {timeout} while waiting for the rest of its migration group")
+            format!(
+                "timed out: not frozen within {timeout} while waiting for the rest of its migration group"
+            )
         }
         MigrationPhase::Requested
         | MigrationPhase::Reserved

@@ -5,56 +5,56 @@ use super::Plan;
 use crate::command::Op;
 use crate::state::State;
 use dray_model::ids::TaskId;
-use dray_model::job::{ConcurrencyPolicy, CronPolicy, Run};
+use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobRun};
 use dray_model::schedule::Schedule;
-use dray_model::task::Observed;
-use dray_model::update::Failure;
-use dray_model::{Desired, Task, TaskPhase, Workload};
+use dray_model::task::TaskStatus;
+use dray_model::update::TaskFailure;
+use dray_model::{DesiredState, Task, TaskPhase, Workload};
 use std::time::Duration;
 
 /// How long a node may retry starting a job's task before the run fails. The cause may be transient, or
 /// permanent such as a command missing from the image.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const TASK_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
-    for workload in state.unsettled().filter(|workload| workload.spec.kind.ends() && !workload.deleting) {
+    for workload in state.unsettled().filter(|workload| workload.spec.kind.is_job() && !workload.deleting) {
         if let Some(run) = workload.run() {
             match run.ended_ms {
-                None => plan_end(state, workload, run, now_ms, plan),
+                None => plan_completion(state, workload, run, now_ms, plan),
                 Some(ended_ms) => plan_deletion(workload, ended_ms, now_ms, plan),
             }
         }
         if let Some(cron) = &workload.spec.cron {
             plan_due(workload, cron, now_ms, plan);
         }
-        plan_former(state, workload, plan);
+        plan_superseded(state, workload, plan);
     }
 }
 
 /// Finishes a job run once its outcome is known.
-fn plan_end(state: &State, workload: &Workload, run: &Run, now_ms: u64, plan: &mut Plan) {
-    let tasks: Vec<&Task> = state.wanted_of(workload).collect();
-    let failure = tasks.iter().find_map(|task| why_failed(state, task, now_ms)).or_else(|| {
+fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64, plan: &mut Plan) {
+    let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
+    let failure = tasks.iter().find_map(|task| task_failure(state, task, now_ms)).or_else(|| {
         let open = tasks.iter().find(|task| !state.is_done(task))?;
-        Some(failure(&open.id, too_long(workload, run, now_ms)?))
+        Some(failure(&open.id, deadline_failure(workload, run, now_ms)?))
     });
     let done = tasks.iter().filter(|task| state.is_done(task)).count();
     if failure.is_none() && done < workload.slots().len() {
         return;
     }
-    let reason = failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.why.clone());
+    let reason = failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.reason.clone());
     let (name, revision) = (workload.name.clone(), workload.revision);
-    plan.push(Op::EndRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
+    plan.push(Op::FinishRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
     // Keep later planners from creating or placing tasks of the finished run.
     let slots = workload.slots().into_iter();
     plan.tasks.extend(slots.map(|slot| TaskId { workload: workload.name.clone(), slot }));
 }
 
 /// Returns the failure if a task has failed permanently, which fails its job.
-fn why_failed(state: &State, task: &Task, now_ms: u64) -> Option<Failure> {
-    let Observed { phase, last_exit, restarts, message, turned_ms, .. } = &task.observed;
-    let tried = Duration::from_millis(now_ms.saturating_sub(*turned_ms));
-    if *phase == TaskPhase::Failed && tried >= START_PATIENCE {
+fn task_failure(state: &State, task: &Task, now_ms: u64) -> Option<TaskFailure> {
+    let TaskStatus { phase, last_exit, restarts, message, last_transition_ms, .. } = &task.observed;
+    let tried = Duration::from_millis(now_ms.saturating_sub(*last_transition_ms));
+    if *phase == TaskPhase::Failed && tried >= TASK_START_TIMEOUT {
         return Some(failure(&task.id, message.clone()));
     }
     let exit = last_exit.filter(|exit| state.is_done(task) && !exit.success())?;
@@ -67,16 +67,15 @@ fn why_failed(state: &State, task: &Task, now_ms: u64) -> Option<Failure> {
     Some(failure(&task.id, format!("{how}{again}")))
 }
 
-fn failure(task: &TaskId, why: String) -> Failure {
-    Failure { task: task.clone(), why, said: String::new() }
+fn failure(task: &TaskId, reason: String) -> TaskFailure {
+    TaskFailure { task: task.clone(), reason, last_logs: String::new() }
 }
 
 /// Returns a failure message if a run has exceeded its `activeDeadline`.
-fn too_long(workload: &Workload, run: &Run, now_ms: u64) -> Option<String> {
+fn deadline_failure(workload: &Workload, run: &JobRun, now_ms: u64) -> Option<String> {
     let deadline = workload.spec.job.as_ref()?.active_deadline?;
-    let passed = Duration::from_millis(now_ms.saturating_sub(run.began_ms));
-    (passed >= deadline)
-        .then(|| format!("exceeded its deadline of {}", humantime::format_duration(deadline)))
+    let passed = Duration::from_millis(now_ms.saturating_sub(run.started_ms));
+    (passed >= deadline).then(|| format!("exceeded its deadline of {}", humantime::format_duration(deadline)))
 }
 
 /// Deletes a finished job once its `ttlAfterFinished` has expired. The job's volumes are kept.
@@ -106,23 +105,23 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     } else if late > cron.starting_deadline {
         let late = humantime::format_duration(Duration::from_secs(late.as_secs()));
         Some(format!("the run is {late} late because the cluster had no leader"))
-    } else if workload.is_at_work() && cron.concurrency_policy == ConcurrencyPolicy::Forbid {
+    } else if workload.has_active_run() && cron.concurrency_policy == ConcurrencyPolicy::Forbid {
         Some("the previous run is still active".into())
     } else {
         None
     };
     match why {
         Some(why) => plan.push(Op::SkipRun { workload: name, due_ms, why: why.clone() }, why),
-        None => plan.push(Op::BeginRun { workload: name, due_ms }, "the run is due"),
+        None => plan.push(Op::StartRun { workload: name, due_ms }, "the run is due"),
     }
 }
 
 /// Stops the tasks of an earlier run once a new run has started. They are then placed again for the new run.
-fn plan_former(state: &State, workload: &Workload, plan: &mut Plan) {
+fn plan_superseded(state: &State, workload: &Workload, plan: &mut Plan) {
     let is_former = |task: &&Task| {
-        task.revision != workload.revision && task.desired == Desired::Run && !state.is_vacant(task)
+        task.revision != workload.revision && task.desired == DesiredState::Run && !state.is_vacant(task)
     };
-    for task in state.wanted_of(workload).filter(is_former) {
+    for task in state.desired_tasks_of(workload).filter(is_former) {
         let op = Op::StopTask { task: task.id.clone() };
         plan.push_for(&task.id, op, format!("superseded by run {}", workload.revision));
     }

@@ -2,25 +2,26 @@
 //! of lost nodes.
 
 use super::Plan;
-use crate::checkpoints::start;
+use crate::checkpoints::start_source;
 use crate::command::Op;
-use crate::place::waiting::turns;
-use crate::place::{Constraints, Needs, Ranking, Room, When};
+use crate::place::waiting::remaining_parallelism;
+use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
 use crate::state::State;
 use dray_model::{Task, TaskPhase, Workload};
 use std::cmp::Reverse;
 
 /// Maximum number of nodes that one plan scores for a workload whose tasks each need a fresh ranking.
 /// Remaining tasks go into the next plan.
-const RANKED_MAX: usize = 20_000;
+const RANKED_NODES_MAX: usize = 20_000;
 
-pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
-    for workload in by_priority(room.state()) {
+pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut Plan) {
+    for workload in by_priority(snapshot.state()) {
         // For these tasks no node fits, or the best one is silent. Reserve capacity that is being freed, so
         // that later tasks don't take it.
-        for constraints in place_vacant(workload, room, plan) {
-            room.remove_stopping();
-            if constraints.hold(room).is_none() && constraints.needs.home.is_none() {
+        for constraints in place_pending(workload, snapshot, plan) {
+            snapshot.remove_stopping();
+            if constraints.reserve_after_departures(snapshot).is_none() && constraints.needs.pinned.is_none()
+            {
                 break;
             }
         }
@@ -36,41 +37,50 @@ pub(crate) fn by_priority(state: &State) -> Vec<&Workload> {
 }
 
 /// Returns a workload's tasks that should be placed now, each with its requirements.
-pub(crate) fn due<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator<Item = (&'a Task, Needs)> {
-    let waiting = state.waiting_of(workload).take(turns(state, workload).unwrap_or(usize::MAX));
-    let needs =
-        move |task: &Task| Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
+pub(crate) fn tasks_to_place<'a>(
+    state: &'a State,
+    workload: &'a Workload,
+) -> impl Iterator<Item = (&'a Task, TaskRequirements)> {
+    let waiting =
+        state.waiting_of(workload).take(remaining_parallelism(state, workload).unwrap_or(usize::MAX));
+    let needs = move |task: &Task| {
+        TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload))
+    };
     waiting.filter(|task| task.suspended.is_none()).map(move |task| (task, needs(task)))
 }
 
 /// Places a workload's pending tasks, and returns the constraints of the first few that fit on no node.
-fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -> Vec<Constraints> {
+fn place_pending<'a>(
+    workload: &Workload,
+    snapshot: &mut ClusterSnapshot<'a>,
+    plan: &mut Plan,
+) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
     // A workload's tasks differ only in leftovers from migrations, checkpoints to restore and pinned nodes.
     // Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
-    let (state, mut unplaced, mut ranked) = (room.state(), Vec::new(), 0);
-    for (task, needs) in due(state, workload) {
-        if plan.is_full() || ranked > RANKED_MAX {
+    let (state, mut unplaced, mut ranked) = (snapshot.state(), Vec::new(), 0);
+    for (task, needs) in tasks_to_place(state, workload) {
+        if plan.is_full() || ranked > RANKED_NODES_MAX {
             break;
         }
         let mut place =
             |node| plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task));
         if task.nominated_node.is_some()
             && let Some((node, when)) =
-                Constraints::new(room, &workload.name, needs.clone()).hold_nominated(room, task)
+                Constraints::new(snapshot, &workload.name, needs.clone()).reserve_nominated(snapshot, task)
         {
-            if when == When::Now {
+            if when == Horizon::Now {
                 place(node.clone());
             }
             common = None;
             continue;
         }
-        let is_common = needs.leftovers.is_empty() && needs.carried.is_none() && needs.home.is_none();
+        let is_common = needs.leftovers.is_empty() && needs.restore.is_none() && needs.pinned.is_none();
         let reused = common.take().filter(|_| is_common);
-        let mut ranking =
-            reused.unwrap_or_else(|| Ranking::new(room, Constraints::new(room, &workload.name, needs)));
-        let node = ranking.take(room);
+        let mut ranking = reused
+            .unwrap_or_else(|| Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)));
+        let node = ranking.reserve_best(snapshot);
         let is_stale = node.is_some() && ranking.constraints.has_domains();
         match node {
             Some(node) => place(node),

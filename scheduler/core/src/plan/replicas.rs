@@ -6,7 +6,7 @@ use crate::command::Op;
 use crate::state::State;
 use dray_model::ids::TaskId;
 use dray_model::spec::WorkloadKind;
-use dray_model::{Desired, Task, TaskPhase, Workload};
+use dray_model::{DesiredState, Task, TaskPhase, Workload};
 
 pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
     for workload in state.unsettled() {
@@ -22,9 +22,9 @@ pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
 fn plan_surplus(state: &State, workload: &Workload, plan: &mut Plan) {
     let reason = surplus_reason(workload);
     // Keep the exited tasks of a finished job for their logs.
-    let is_kept = |task: &Task| workload.is_over() && task.observed.phase == TaskPhase::Exited;
+    let is_kept = |task: &Task| workload.is_finished() && task.observed.phase == TaskPhase::Exited;
     let surplus = state.tasks_of(&workload.name).rev().filter(|task| !workload.wants(task.id.slot));
-    surplus.filter(|task| !is_kept(task)).for_each(|task| plan_end(state, task, &reason, plan));
+    surplus.filter(|task| !is_kept(task)).for_each(|task| plan_removal(state, task, &reason, plan));
 }
 
 fn plan_missing(state: &State, workload: &Workload, plan: &mut Plan) {
@@ -51,10 +51,10 @@ fn surplus_reason(workload: &Workload) -> String {
 }
 
 /// Removes a task that no node may run, or else asks its node to stop it.
-fn plan_end(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
+fn plan_removal(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
     if state.is_vacant(task) {
         plan.push_for(&task.id, Op::RemoveTask { task: task.id.clone() }, reason);
-    } else if task.desired == Desired::Run {
+    } else if task.desired == DesiredState::Run {
         plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
     }
 }

@@ -14,39 +14,44 @@
 
 use super::Plan;
 use crate::command::Op;
-use crate::place::waiting::why_waits;
-use crate::spares::Spares;
+use crate::disruption_budget::DisruptionBudgets;
+use crate::place::waiting::pending_reason;
 use crate::state::State;
-use dray_model::task::Observed;
-use dray_model::update::{Failure, Rollout, UpdatePolicy};
-use dray_model::{Desired, Liveness, Task, TaskPhase, Workload};
+use dray_model::task::TaskStatus;
+use dray_model::update::{Rollout, TaskFailure, UpdatePolicy};
+use dray_model::{DesiredState, Liveness, Task, TaskPhase, Workload};
 use humantime::format_duration;
 use std::time::Duration;
 
-pub(super) fn plan_updates<'a>(state: &'a State, spares: &mut Spares<'a>, now_ms: u64, plan: &mut Plan) {
-    let is_updated = |workload: &&Workload| !workload.deleting && !workload.spec.kind.ends();
+pub(super) fn plan_updates<'a>(
+    state: &'a State,
+    budgets: &mut DisruptionBudgets<'a>,
+    now_ms: u64,
+    plan: &mut Plan,
+) {
+    let is_updated = |workload: &&Workload| !workload.deleting && !workload.spec.kind.is_job();
     for workload in state.unsettled().filter(is_updated) {
-        plan_update(&Update { state, workload, now_ms }, spares, plan);
+        plan_update(&Update { state, workload, now_ms }, budgets, plan);
     }
 }
 
-fn plan_update<'a>(update: &Update<'a>, spares: &mut Spares<'a>, plan: &mut Plan) {
+fn plan_update<'a>(update: &Update<'a>, budgets: &mut DisruptionBudgets<'a>, plan: &mut Plan) {
     let (name, revision) = (update.workload.name.clone(), update.workload.revision);
     // Without surge tasks, a disruption budget of 0 would block every replacement, so it is ignored.
-    let may_not = update.workload.spec.max_unavailable == Some(0) && update.workload.extra() == 0;
+    let may_not = update.workload.spec.max_unavailable == Some(0) && update.workload.surge() == 0;
     match update.next() {
-        Next::Wait => {}
-        Next::Replace(tasks) => {
-            for task in tasks.into_iter().filter(|task| may_not || spares.take(task)) {
+        UpdateAction::Wait => {}
+        UpdateAction::Replace(tasks) => {
+            for task in tasks.into_iter().filter(|task| may_not || budgets.take(task)) {
                 let reason = format!("updating to revision {revision}");
                 plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
             }
         }
-        Next::Settle => {
-            plan.push(Op::SettleUpdate { workload: name, revision }, "all tasks are ready")
+        UpdateAction::Settle => {
+            plan.push(Op::CompleteUpdate { workload: name, revision }, "all tasks are ready")
         }
-        Next::Fail(failure) => {
-            let reason = format!("{}: {}", failure.task, failure.why);
+        UpdateAction::Fail(failure) => {
+            let reason = format!("{}: {}", failure.task, failure.reason);
             plan.failed_updates.insert(name.clone());
             plan.push(Op::FailUpdate { workload: name, revision, failure: Box::new(failure) }, reason);
         }
@@ -54,7 +59,7 @@ fn plan_update<'a>(update: &Update<'a>, spares: &mut Spares<'a>, plan: &mut Plan
 }
 
 /// The next action in a rolling update.
-enum Next<'a> {
+enum UpdateAction<'a> {
     /// Do nothing until the state changes or time passes.
     Wait,
     /// Stop these tasks, so that they are placed again at the new revision.
@@ -62,21 +67,21 @@ enum Next<'a> {
     /// The update is complete.
     Settle,
     /// A task of the new revision has failed.
-    Fail(Failure),
+    Fail(TaskFailure),
 }
 
 /// The status of one slot during a rolling update.
-enum Slot<'a> {
+enum SlotStatus<'a> {
     /// The task runs an old revision and can be replaced.
     Old { task: &'a Task, ready: bool },
     /// The task runs an old revision and is migrating. It isn't replaced until the migration finishes.
-    Moving,
+    Migrating,
     /// The task is being replaced, or hasn't been ready for long enough.
-    Young,
+    Progressing,
     /// The task needs no further action.
     Steady,
     /// The new revision has failed in this slot.
-    Failed(Failure),
+    Failed(TaskFailure),
 }
 
 struct Update<'a> {
@@ -86,55 +91,61 @@ struct Update<'a> {
 }
 
 impl<'a> Update<'a> {
-    fn next(&self) -> Next<'a> {
+    fn next(&self) -> UpdateAction<'a> {
         if self.workload.rollout.is_some_and(|rollout| rollout.paused) {
-            return Next::Wait;
+            return UpdateAction::Wait;
         }
-        let extra = self.workload.extra();
-        let (away, there): (Vec<&Task>, Vec<&Task>) =
-            self.state.wanted_of(self.workload).rev().partition(|task| self.is_away(task));
+        let extra = self.workload.surge();
+        let (away, there): (Vec<&Task>, Vec<&Task>) = self
+            .state
+            .desired_tasks_of(self.workload)
+            .rev()
+            .partition(|task| self.is_unavailable_daemon(task));
         let expected = self.workload.wanted() - u32::try_from(away.len()).unwrap_or(0);
         let mut old = Vec::new();
-        let (mut young, mut steady) = (expected, 0);
+        let (mut progressing, mut steady) = (expected, 0);
         let mut unsteady = None;
         for task in there {
-            match self.stand(task) {
-                Slot::Failed(failure) => return Next::Fail(failure),
-                Slot::Old { task, ready } => old.push((task, ready)),
-                Slot::Moving => {}
+            match self.slot_status(task) {
+                SlotStatus::Failed(failure) => return UpdateAction::Fail(failure),
+                SlotStatus::Old { task, ready } => old.push((task, ready)),
+                SlotStatus::Migrating => {}
                 // A surge task doesn't need to be steady for the update to complete.
-                Slot::Steady if !self.is_extra(task) => steady += 1,
-                Slot::Steady => {}
-                Slot::Young => {
-                    unsteady = Some(task).filter(|task| self.is_tried(task)).or(unsteady);
+                SlotStatus::Steady if !self.is_surge(task) => steady += 1,
+                SlotStatus::Steady => {}
+                SlotStatus::Progressing => {
+                    unsteady = Some(task).filter(|task| self.runs_new_revision(task)).or(unsteady);
                     continue;
                 }
             }
-            young -= 1;
+            progressing -= 1;
         }
         let is_through = steady == expected - extra && (steady > 0 || away.is_empty());
         let next = match self.workload.rollout.is_some() && is_through {
-            true => Next::Settle,
-            false if old.is_empty() => Next::Wait,
-            false => self.replace(&old, young),
+            true => UpdateAction::Settle,
+            false if old.is_empty() => UpdateAction::Wait,
+            false => self.replace(&old, progressing),
         };
-        let stuck = unsteady.filter(|_| matches!(next, Next::Wait)).and_then(|task| self.flaps(task));
-        stuck.map_or(next, Next::Fail)
+        let stuck = unsteady
+            .filter(|_| matches!(next, UpdateAction::Wait))
+            .and_then(|task| self.flapping_failure(task));
+        stuck.map_or(next, UpdateAction::Fail)
     }
 
     /// Whether a task is running the new revision and isn't being stopped.
-    fn is_tried(&self, task: &Task) -> bool {
-        let is_new = task.revision == self.workload.revision && task.desired == Desired::Run;
+    fn runs_new_revision(&self, task: &Task) -> bool {
+        let is_new = task.revision == self.workload.revision && task.desired == DesiredState::Run;
         is_new && task.observed.phase == TaskPhase::Running
     }
 
     /// Returns a failure if the update has made no progress for too long because a task's readiness keeps
     /// flapping.
-    fn flaps(&self, task: &Task) -> Option<Failure> {
+    fn flapping_failure(&self, task: &Task) -> Option<TaskFailure> {
         let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
-        let new = self.state.wanted_of(self.workload).filter(|task| task.revision == self.workload.revision);
-        let began = new.map(|task| task.observed.since_ms).max()?.max(self.workload.rollout?.since_ms);
-        (self.passed(began) >= progress_deadline.saturating_add(min_ready)).then(|| {
+        let new =
+            self.state.desired_tasks_of(self.workload).filter(|task| task.revision == self.workload.revision);
+        let started = new.map(|task| task.observed.since_ms).max()?.max(self.workload.rollout?.since_ms);
+        (self.elapsed(started) >= progress_deadline.saturating_add(min_ready)).then(|| {
             let (within, min_ready) = (format_duration(progress_deadline), format_duration(min_ready));
             failure(task, &format!("did not stay ready for {min_ready} within the deadline of {within}"))
         })
@@ -143,64 +154,69 @@ impl<'a> Update<'a> {
     /// Chooses the tasks to replace. Tasks that aren't running serve no traffic and are all replaced at once.
     /// Running tasks are replaced in batches, unready ones first, but not all at once because they may only
     /// be overloaded.
-    fn replace(&self, old: &[(&'a Task, bool)], young: u32) -> Next<'a> {
+    fn replace(&self, old: &[(&'a Task, bool)], progressing: u32) -> UpdateAction<'a> {
         let ended: Vec<&Task> = old
             .iter()
             .map(|(task, _)| *task)
             .filter(|task| task.observed.phase != TaskPhase::Running)
             .collect();
         if !ended.is_empty() {
-            return Next::Replace(ended);
+            return UpdateAction::Replace(ended);
         }
         let missing = old.iter().filter(|(_, ready)| !ready).count();
-        let room = usize::try_from(self.policy().parallelism.saturating_sub(young)).unwrap_or(usize::MAX);
+        let batch_size =
+            usize::try_from(self.policy().parallelism.saturating_sub(progressing)).unwrap_or(usize::MAX);
         let of = |wanted: bool| old.iter().filter(move |(_, ready)| *ready == wanted).map(|(task, _)| *task);
         let chosen: Vec<&Task> = match missing {
-            0 => of(true).take(room).collect(),
-            _ => of(false).take(room).collect(),
+            0 => of(true).take(batch_size).collect(),
+            _ => of(false).take(batch_size).collect(),
         };
-        if chosen.is_empty() { Next::Wait } else { Next::Replace(chosen) }
+        if chosen.is_empty() { UpdateAction::Wait } else { UpdateAction::Replace(chosen) }
     }
 
     /// Whether a task is a surge task, which exists only during the update.
-    fn is_extra(&self, task: &Task) -> bool {
-        self.workload.extra() > 0 && task.id.slot >= self.workload.spec.replicas
+    fn is_surge(&self, task: &Task) -> bool {
+        self.workload.surge() > 0 && task.id.slot >= self.workload.spec.replicas
     }
 
     /// Whether a daemon task's node is lost or has never had capacity for it. The update doesn't wait for
     /// such tasks.
-    fn is_away(&self, task: &Task) -> bool {
-        let Some(seat) = self.workload.seats.get(&task.id.slot) else { return false };
+    fn is_unavailable_daemon(&self, task: &Task) -> bool {
+        let Some(seat) = self.workload.daemon_slots.get(&task.id.slot) else { return false };
         let is_lost = self.state.node(seat).is_none_or(|node| node.liveness == Liveness::Lost);
         is_lost || (self.state.is_vacant(task) && task.observed.phase == TaskPhase::Pending)
     }
 
-    fn stand(&self, task: &'a Task) -> Slot<'a> {
+    fn slot_status(&self, task: &'a Task) -> SlotStatus<'a> {
         let vacant = self.state.is_vacant(task) && !self.state.is_done(task);
         if task.suspended.is_some() {
             // The task was suspended by a checkpoint and won't make progress.
-            return if task.observed.phase == TaskPhase::Stopped { Slot::Steady } else { Slot::Young };
+            return if task.observed.phase == TaskPhase::Stopped {
+                SlotStatus::Steady
+            } else {
+                SlotStatus::Progressing
+            };
         }
-        if task.desired == Desired::Stop && !vacant {
-            return Slot::Young;
+        if task.desired == DesiredState::Stop && !vacant {
+            return SlotStatus::Progressing;
         }
         match (vacant, task.revision == self.workload.revision) {
             // The task was replaced or is a surge task, and has no node yet. Other tasks without a node say
             // nothing about the revision's health.
-            (true, _) if task.observed.phase == TaskPhase::Stopped || self.is_extra(task) => {
-                self.late(task).map_or(Slot::Young, Slot::Failed)
+            (true, _) if task.observed.phase == TaskPhase::Stopped || self.is_surge(task) => {
+                self.deadline_failure(task).map_or(SlotStatus::Progressing, SlotStatus::Failed)
             }
-            (true, _) => Slot::Young,
-            (false, false) if task.migration.is_some() => Slot::Moving,
-            (false, false) => Slot::Old { task, ready: task.observed.is_ready() },
-            (false, true) => self.judge(task),
+            (true, _) => SlotStatus::Progressing,
+            (false, false) if task.migration.is_some() => SlotStatus::Migrating,
+            (false, false) => SlotStatus::Old { task, ready: task.observed.is_ready() },
+            (false, true) => self.new_task_status(task),
         }
     }
 
     /// Evaluates the health of a task of the new revision.
-    fn judge(&self, task: &Task) -> Slot<'a> {
-        let Some(rollout) = self.workload.rollout else { return legacy(task) };
-        let Observed { phase, turned_ms, message, last_exit, .. } = &task.observed;
+    fn new_task_status(&self, task: &Task) -> SlotStatus<'a> {
+        let Some(rollout) = self.workload.rollout else { return status_without_rollout(task) };
+        let TaskStatus { phase, last_transition_ms, message, last_exit, .. } = &task.observed;
         let min_ready = self.policy().min_ready;
         let has_ended = last_exit.is_some_and(|exit| exit.at_ms >= rollout.since_ms);
         // A sidecar restarts without its task leaving `Running`.
@@ -210,24 +226,28 @@ impl<'a> Update<'a> {
         });
         match phase {
             TaskPhase::Running if let Some((name, code)) = crashed => {
-                Slot::Failed(failure(task, &format!("container {name} exited with code {code}")))
+                SlotStatus::Failed(failure(task, &format!("container {name} exited with code {code}")))
             }
             // The task exited and restarted before its node reported the exit.
             TaskPhase::Running if task.observed.restarts > 0 && has_ended => {
                 let code = last_exit.map_or(0, |exit| exit.code);
-                Slot::Failed(failure(task, &format!("exited with code {code} and was restarted")))
+                SlotStatus::Failed(failure(task, &format!("exited with code {code} and was restarted")))
             }
-            TaskPhase::Running if task.observed.is_ready() => match self.passed(*turned_ms) >= min_ready {
-                true => Slot::Steady,
-                false => Slot::Young,
-            },
+            TaskPhase::Running if task.observed.is_ready() => {
+                match self.elapsed(*last_transition_ms) >= min_ready {
+                    true => SlotStatus::Steady,
+                    false => SlotStatus::Progressing,
+                }
+            }
             // Failures from before the user resumed the update don't count.
-            TaskPhase::BackOff if *turned_ms >= rollout.since_ms => Slot::Failed(failure(task, message)),
-            TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => Slot::Steady,
-            TaskPhase::Exited => Slot::Failed(failure(task, message)),
+            TaskPhase::BackOff if *last_transition_ms >= rollout.since_ms => {
+                SlotStatus::Failed(failure(task, message))
+            }
+            TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => SlotStatus::Steady,
+            TaskPhase::Exited => SlotStatus::Failed(failure(task, message)),
             // Give the node time to retry, because the failure may be transient.
-            TaskPhase::Failed if self.passed(rollout.since_ms.max(*turned_ms)) >= min_ready => {
-                Slot::Failed(failure(task, message))
+            TaskPhase::Failed if self.elapsed(rollout.since_ms.max(*last_transition_ms)) >= min_ready => {
+                SlotStatus::Failed(failure(task, message))
             }
             TaskPhase::Pending
             | TaskPhase::Preparing
@@ -235,26 +255,28 @@ impl<'a> Update<'a> {
             | TaskPhase::BackOff
             | TaskPhase::Stopping
             | TaskPhase::Failed
-            | TaskPhase::Stopped => self.late(task).map_or(Slot::Young, Slot::Failed),
+            | TaskPhase::Stopped => {
+                self.deadline_failure(task).map_or(SlotStatus::Progressing, SlotStatus::Failed)
+            }
             // The task's node is lost, which says nothing about the revision's health.
-            TaskPhase::Unknown => Slot::Young,
+            TaskPhase::Unknown => SlotStatus::Progressing,
         }
     }
 
     /// Returns a failure if a task hasn't become ready within the progress deadline.
-    fn late(&self, task: &Task) -> Option<Failure> {
+    fn deadline_failure(&self, task: &Task) -> Option<TaskFailure> {
         let Rollout { since_ms, .. } = self.workload.rollout?;
         let deadline = self.policy().progress_deadline;
-        let waits = self.passed(task.observed.turned_ms.max(since_ms));
+        let waits = self.elapsed(task.observed.last_transition_ms.max(since_ms));
         (waits >= deadline).then(|| {
             let within = format_duration(deadline);
-            let why = why_waits(self.state, task).unwrap_or_else(|| task.observed.message.clone());
+            let why = pending_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
             failure(task, &format!("not ready within {within}: {why}"))
         })
     }
 
     /// Returns the time elapsed since `since_ms`.
-    fn passed(&self, since_ms: u64) -> Duration {
+    fn elapsed(&self, since_ms: u64) -> Duration {
         Duration::from_millis(self.now_ms.saturating_sub(since_ms))
     }
 
@@ -264,19 +286,19 @@ impl<'a> Update<'a> {
 }
 
 /// Returns the status of a task of the current revision when no [`Rollout`] tracks readiness.
-fn legacy(task: &Task) -> Slot<'static> {
+fn status_without_rollout(task: &Task) -> SlotStatus<'static> {
     match task.observed.phase {
-        TaskPhase::Running | TaskPhase::Exited => Slot::Steady,
+        TaskPhase::Running | TaskPhase::Exited => SlotStatus::Steady,
         TaskPhase::Pending
         | TaskPhase::Preparing
         | TaskPhase::BackOff
         | TaskPhase::Stopping
         | TaskPhase::Failed
         | TaskPhase::Stopped
-        | TaskPhase::Unknown => Slot::Young,
+        | TaskPhase::Unknown => SlotStatus::Progressing,
     }
 }
 
-fn failure(task: &Task, why: &str) -> Failure {
-    Failure { task: task.id.clone(), why: why.to_owned(), said: String::new() }
+fn failure(task: &Task, why: &str) -> TaskFailure {
+    TaskFailure { task: task.id.clone(), reason: why.to_owned(), last_logs: String::new() }
 }

@@ -4,8 +4,8 @@
 //! the same terms and indexes. So every message carries a header with its sender's log position, which is
 //! checked before Raft sees the message.
 
-use super::Fatal;
-use crate::state::Identity;
+use super::FatalError;
+use crate::state::ClusterIdentity;
 use dray_model::{ClusterId, LogPosition};
 use raft::prelude::{Message, MessageType};
 
@@ -31,13 +31,13 @@ pub(super) enum Verdict {
     /// Drop the message, and notify the sender that its position isn't in this log.
     Dispute,
     /// Stop this voter.
-    Stop(Fatal),
+    Stop(FatalError),
 }
 
 /// The properties of the local log that messages are checked against.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog<'a> {
-    pub(super) identity: &'a Identity,
+    pub(super) identity: &'a ClusterIdentity,
     pub(super) term: u64,
     pub(super) last_index: u64,
 }
@@ -71,7 +71,7 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
 
 /// Decides how to handle a message from the same cluster. If two histories differ, the follower stops and
 /// keeps its data intact.
-pub(super) fn judge(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
+pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
     let (kind, leader) = (message.get_msg_type(), message.from);
     let is_from_leader = message.term >= own.term
         && matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
@@ -80,12 +80,18 @@ pub(super) fn judge(own: OwnLog<'_>, header: &Header, message: &Message) -> Verd
     let is_foreign = header.sender.index <= applied && !contains(&header.sender);
     let fork = if is_foreign { Some(header.sender) } else { header.disputed.filter(contains) };
     match fork {
-        Some(position) if is_from_leader => Verdict::Stop(Fatal::Forked { leader, index: position.index }),
+        Some(position) if is_from_leader => {
+            Verdict::Stop(FatalError::Forked { leader, index: position.index })
+        }
         Some(_) if is_foreign => Verdict::Dispute,
         Some(_) => Verdict::Ignore,
         // A heartbeat's commit index is never beyond what its receiver has acknowledged.
         None if is_from_leader && kind == MessageType::MsgHeartbeat && message.commit > own.last_index => {
-            Verdict::Stop(Fatal::LostEntries { leader, acknowledged: message.commit, last: own.last_index })
+            Verdict::Stop(FatalError::LostEntries {
+                leader,
+                acknowledged: message.commit,
+                last: own.last_index,
+            })
         }
         // The follower has committed more than this leader ever had. The leader's first command will reveal
         // the fork to the follower.

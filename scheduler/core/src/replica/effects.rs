@@ -1,7 +1,7 @@
 //! The outputs of a replica, which the host must perform in order: persist, then send, then respond.
 
-use super::Draft;
-use crate::outcome::{Change, Concerned, Reply};
+use super::SnapshotDraft;
+use crate::outcome::{AffectedNodes, Change, Reply};
 use crate::refusal::Refusal;
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ pub struct Effects {
     /// Messages to send once `persist` is durable. Losing them is harmless, but sending them earlier is not.
     pub messages: Vec<Envelope>,
     /// Responses to proposals, to deliver after sending `messages`.
-    pub answers: Vec<Answer>,
+    pub responses: Vec<ProposalResponse>,
     /// Reads that may now be served from this replica's state.
-    pub reads: Vec<ReadAnswer>,
+    pub reads: Vec<ReadResponse>,
     /// The changes made by each applied entry, for watchers.
-    pub applied: Vec<Applied>,
+    pub applied: Vec<AppliedEntry>,
     /// A snapshot that is due, to be serialized in the background.
-    pub draft: Option<Draft>,
+    pub draft: Option<SnapshotDraft>,
     /// Whether the whole state was replaced by a leader's snapshot. Watchers have then missed changes and
     /// must resync.
     pub restored: bool,
@@ -32,7 +32,7 @@ pub struct Effects {
 /// The data that must be durable before any other effect. Write it in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Replaces the stored snapshot. For a local snapshot, these are the bytes of [`super::Finished`], which
+    /// Replaces the stored snapshot. For a local snapshot, these are the bytes of [`super::EncodedSnapshot`], which
     /// the host may have written already.
     pub snapshot: Option<Arc<Vec<u8>>>,
     /// Delete all stored entries with a lower index.
@@ -87,14 +87,14 @@ pub struct Ticket(pub u64);
 
 /// The response to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct ProposalResponse {
     pub ticket: Ticket,
-    pub result: Result<Done, Unanswered>,
+    pub result: Result<AppliedProposal, LeadershipLost>,
 }
 
 /// A proposal that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
+pub struct AppliedProposal {
     /// The proposal's log index.
     pub index: u64,
     pub result: Result<Reply, Refusal>,
@@ -102,7 +102,7 @@ pub struct Done {
 
 /// Why a proposal or read was interrupted by a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unanswered {
+pub enum LeadershipLost {
     /// Another leader's entry replaced the proposal, so it wasn't applied.
     #[error("the leader changed; the command was not applied")]
     Dropped,
@@ -115,19 +115,19 @@ pub enum Unanswered {
 
 /// The response to a linearizable read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadAnswer {
+pub struct ReadResponse {
     pub ticket: Ticket,
     /// The index that a replica must have applied to serve the read, which this replica has. An error if
     /// leadership was lost.
-    pub index: Result<u64, Unanswered>,
+    pub index: Result<u64, LeadershipLost>,
 }
 
 /// The changes made by one applied log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedEntry {
     pub index: u64,
     /// The objects that the entry wrote or removed.
     pub changes: Vec<Change>,
     /// The nodes whose assignments may have changed.
-    pub concerned: Concerned,
+    pub affected: AffectedNodes,
 }

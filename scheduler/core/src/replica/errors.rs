@@ -1,7 +1,7 @@
 //! Errors of the Raft replica.
 
 use crate::codec::{DecodeError, EncodeError};
-use crate::level::Level;
+use crate::version::ClusterVersion;
 use dray_model::{ClusterCidr, ClusterId};
 
 /// An error starting or bootstrapping a replica.
@@ -19,26 +19,26 @@ pub enum StartError {
     State(#[from] DecodeError),
     /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
-    Level(#[from] TooOld),
+    Version(#[from] UnsupportedClusterVersion),
     /// The configured voters differ from those in the log.
     #[error(
         "cluster {cluster} has schedulers {stored:?}, but [peers] lists {configured:?}: editing [peers] doesn't change the \
          cluster's membership; fix [peers] to match"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
-    OtherVoters { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
+    VotersMismatch { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
     /// The configured address range differs from the one in the log.
     #[error(
         "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the range can't be changed"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
-    OtherCidr { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
+    CidrMismatch { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
     /// This scheduler has already been bootstrapped into another cluster.
     #[error("this scheduler already belongs to cluster {0}")]
-    AlreadyFounded(ClusterId),
+    AlreadyBootstrapped(ClusterId),
     /// The bootstrap request doesn't list this process, or lists different voters.
     #[error("this scheduler has restarted since the bootstrap started, or its [peers] differ")]
-    NotAFounder,
+    NotABootstrapMember,
     /// Encoding the empty state failed, which indicates a bug.
     #[error("failed to encode the initial snapshot")]
     Encode(#[from] EncodeError),
@@ -53,16 +53,16 @@ pub enum StartError {
     "this scheduler is too old: the cluster is at version {level}, but it supports only versions up to {knows}; install the \
      release that the other schedulers run"
 )]
-pub struct TooOld {
+pub struct UnsupportedClusterVersion {
     /// The cluster's current version.
-    pub level: Level,
+    pub level: ClusterVersion,
     /// The highest cluster version that this scheduler supports.
-    pub knows: Level,
+    pub knows: ClusterVersion,
 }
 
 /// An error that must stop the process, because continuing could make the replicas diverge.
 #[derive(Debug, thiserror::Error)]
-pub enum Fatal {
+pub enum FatalError {
     #[error("failed to decode log entry {index}")]
     Entry {
         index: u64,
@@ -71,12 +71,10 @@ pub enum Fatal {
     },
     /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
-    Level(#[from] TooOld),
+    Version(#[from] UnsupportedClusterVersion),
     /// A membership change entry, which Dray never proposes.
     #[error("log entry {index} changes the Raft membership, which is unsupported")]
-    Membership {
-        index: u64,
-    },
+    Membership { index: u64 },
     /// A snapshot from the leader can't be decoded.
     #[error("failed to restore the leader's snapshot")]
     Snapshot(#[from] DecodeError),
@@ -105,17 +103,17 @@ pub enum Fatal {
     Forked { leader: u64, index: u64 },
 }
 
-impl Fatal {
+impl FatalError {
     /// Whether this voter must not rejoin with the same data. After a restart it could vote before it detects
     /// the fault again.
     pub fn needs_quarantine(&self) -> bool {
         match self {
-            Fatal::Diverged { .. } | Fatal::LostEntries { .. } | Fatal::Forked { .. } => true,
-            Fatal::Entry { .. }
-            | Fatal::Level(_)
-            | Fatal::Membership { .. }
-            | Fatal::Snapshot(_)
-            | Fatal::Encode(_) => false,
+            FatalError::Diverged { .. } | FatalError::LostEntries { .. } | FatalError::Forked { .. } => true,
+            FatalError::Entry { .. }
+            | FatalError::Version(_)
+            | FatalError::Membership { .. }
+            | FatalError::Snapshot(_)
+            | FatalError::Encode(_) => false,
         }
     }
 }
@@ -136,9 +134,7 @@ pub enum StepError {
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherCluster { theirs: ClusterId, own: Option<ClusterId> },
     #[error("received a Raft message addressed to voter {to}")]
-    Misdirected {
-        to: u64,
-    },
+    Misdirected { to: u64 },
     /// raft-rs rejected the message.
     #[error("failed to process a Raft message")]
     Raft(#[from] raft::Error),
@@ -146,7 +142,7 @@ pub enum StepError {
 
 /// Why a replica rejected a proposal or a read.
 #[derive(Debug, thiserror::Error)]
-pub enum NotTaken {
+pub enum SubmitError {
     /// Another voter is the leader, or there is no leader.
     #[error("not the leader")]
     NotLeader {
@@ -158,11 +154,11 @@ pub enum NotTaken {
     NotReady,
     /// The operation requires a higher cluster version.
     #[error("this operation requires cluster version {needs}, but the cluster is at version {level}")]
-    Early {
+    VersionTooLow {
         /// The version that the operation requires.
-        needs: Level,
+        needs: ClusterVersion,
         /// The cluster's current version.
-        level: Level,
+        level: ClusterVersion,
     },
     #[error("too many pending proposals; retry shortly")]
     Busy,

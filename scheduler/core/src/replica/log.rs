@@ -65,7 +65,10 @@ impl MemoryLog {
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         // Raft never replaces committed entries and never leaves a gap.
-        assert!(first.index >= self.first() && first.index <= self.last() + 1, "appended entries must be contiguous with the log");
+        assert!(
+            first.index >= self.first() && first.index <= self.last() + 1,
+            "appended entries must be contiguous with the log"
+        );
         let kept = self.offset(first.index).unwrap_or(0);
         self.entries.truncate(kept);
         self.entries.extend_from_slice(entries);

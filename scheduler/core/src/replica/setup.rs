@@ -1,10 +1,10 @@
 //! Configuration and bootstrap of a Raft voter.
 
 use super::StartError;
-use crate::apply::apply_nothing;
+use crate::apply::apply_noop;
 use crate::codec::{self, EncodeError};
-use crate::level::Level;
-use crate::state::{Identity, State, Tables};
+use crate::state::{ClusterIdentity, State, StateTables};
+use crate::version::ClusterVersion;
 use dray_model::ClusterId;
 use dray_model::address::ClusterCidr;
 use raft::ReadOnlyOption;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// The configuration of a Raft replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
+pub struct ReplicaConfig {
     /// This voter's Raft id.
     pub id: u64,
     /// The ids of all configured voters, sorted. After bootstrap they must match the voters in the log.
@@ -34,17 +34,17 @@ pub struct Config {
     pub nonce: u64,
     /// Seed for the election timeouts. Must differ between voters.
     pub seed: u64,
-    /// The highest cluster version that this voter supports: [`Level::LATEST`], unless an operator pins a
+    /// The highest cluster version that this voter supports: [`ClusterVersion::LATEST`], unless an operator pins a
     /// lower one or a test uses a higher one.
-    pub knows: Level,
+    pub max_version: ClusterVersion,
 }
 
 /// The initial members of a cluster: each one's process nonce, by voter id. A scheduler that has lost its
 /// data runs as a new process with a new nonce, so it can't repeat the same bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Founding(pub BTreeMap<u64, u64>);
+pub struct BootstrapMembers(pub BTreeMap<u64, u64>);
 
-impl Founding {
+impl BootstrapMembers {
     /// The cluster id. It is derived from the members, so concurrent bootstraps create the same cluster.
     pub fn cluster(&self) -> ClusterId {
         let numbers = self.0.iter().flat_map(|(id, nonce)| [id, nonce]);
@@ -53,20 +53,24 @@ impl Founding {
 }
 
 /// Refuses a configuration that contradicts the log.
-pub(super) fn check_config(config: &Config, state: &State, voters: &ConfState) -> Result<(), StartError> {
+pub(super) fn check_config(
+    config: &ReplicaConfig,
+    state: &State,
+    voters: &ConfState,
+) -> Result<(), StartError> {
     let Some(cluster) = state.identity().cluster() else { return Ok(()) };
     let mut stored = voters.voters.clone();
     stored.sort_unstable();
     if stored != config.voters {
-        return Err(StartError::OtherVoters { cluster, stored, configured: config.voters.clone() });
+        return Err(StartError::VotersMismatch { cluster, stored, configured: config.voters.clone() });
     }
     if state.cidr() != config.cidr {
-        return Err(StartError::OtherCidr { cluster, stored: state.cidr(), configured: config.cidr });
+        return Err(StartError::CidrMismatch { cluster, stored: state.cidr(), configured: config.cidr });
     }
     Ok(())
 }
 
-pub(super) fn raft_config(config: &Config, applied: u64) -> raft::Config {
+pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config {
     raft::Config {
         id: config.id,
         applied,
@@ -86,15 +90,22 @@ pub(super) fn raft_config(config: &Config, applied: u64) -> raft::Config {
 
 /// The initial snapshot of every voter: an empty state at index 1, term 1. Before bootstrap it lists no
 /// voters, so Raft never campaigns.
-pub(super) fn first_snapshot(config: &Config, cluster: Option<ClusterId>) -> Result<Snapshot, EncodeError> {
+pub(super) fn first_snapshot(
+    config: &ReplicaConfig,
+    cluster: Option<ClusterId>,
+) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
-    apply_nothing(&mut state, 1);
-    *state.identity_mut() = cluster.map(Identity::new).unwrap_or_default();
+    apply_noop(&mut state, 1);
+    *state.identity_mut() = cluster.map(ClusterIdentity::new).unwrap_or_default();
     let voters = if cluster.is_some() { config.voters.clone() } else { Vec::new() };
     snapshot_of(state.tables(), 1, ConfState::from((voters, Vec::new())))
 }
 
-pub(super) fn snapshot_of(tables: &Tables, term: u64, voters: ConfState) -> Result<Snapshot, EncodeError> {
+pub(super) fn snapshot_of(
+    tables: &StateTables,
+    term: u64,
+    voters: ConfState,
+) -> Result<Snapshot, EncodeError> {
     let mut snapshot = Snapshot { data: codec::encode_tables(tables)?, ..Snapshot::default() };
     let metadata = snapshot.mut_metadata();
     metadata.index = tables.applied;

@@ -11,7 +11,7 @@ const GATEWAY: u32 = 1;
 
 /// IP address allocator. Allocates round-robin, so that a freed address isn't reused soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Addresses {
+pub struct AddressPool {
     cidr: ClusterCidr,
     /// Host index at which the search for a free address starts.
     next: u32,
@@ -22,9 +22,9 @@ pub struct Addresses {
     left: BTreeMap<String, Ipv4Addr>,
 }
 
-impl Addresses {
-    pub(super) fn new(cidr: ClusterCidr) -> Addresses {
-        Addresses { cidr, next: GATEWAY + 1, taken: BTreeSet::from([GATEWAY]), left: BTreeMap::new() }
+impl AddressPool {
+    pub(super) fn new(cidr: ClusterCidr) -> AddressPool {
+        AddressPool { cidr, next: GATEWAY + 1, taken: BTreeSet::from([GATEWAY]), left: BTreeMap::new() }
     }
 
     pub fn cidr(&self) -> ClusterCidr {
@@ -47,12 +47,12 @@ impl Addresses {
     }
 
     /// Allocates an address for a node or workload, reusing the one that its name had before, if any.
-    pub(crate) fn rejoin(&mut self, name: &str) -> Option<Ipv4Addr> {
+    pub(crate) fn allocate_for(&mut self, name: &str) -> Option<Ipv4Addr> {
         self.left.remove(name).or_else(|| self.allocate())
     }
 
     /// Keeps the address of a deleted node or workload for reuse under the same name.
-    pub(super) fn leave(&mut self, name: &str, ip: Ipv4Addr) {
+    pub(super) fn retain_for(&mut self, name: &str, ip: Ipv4Addr) {
         self.left.insert(name.to_owned(), ip);
     }
 
@@ -68,8 +68,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_given_out_in_turn_and_never_twice() {
-        let mut addresses = Addresses::new("10.0.0.0/28".parse().unwrap());
+    fn allocates_round_robin_without_duplicates() {
+        let mut addresses = AddressPool::new("10.0.0.0/28".parse().unwrap());
         let all: Vec<_> = std::iter::from_fn(|| addresses.allocate()).collect();
         assert_eq!(all.len(), 13, "14 hosts minus the gateway");
         assert_eq!(all.first(), Some(&Ipv4Addr::new(10, 0, 0, 2)));
@@ -80,21 +80,21 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_node_s_address_waits_for_it_as_long_as_there_are_others() {
-        let mut addresses = Addresses::new("10.0.0.0/28".parse().unwrap());
+    fn retained_address_is_reused_last() {
+        let mut addresses = AddressPool::new("10.0.0.0/28".parse().unwrap());
         let (one, two) = ("one", "two");
-        let ips = [addresses.rejoin(one).unwrap(), addresses.rejoin(two).unwrap()];
-        addresses.leave(one, ips[0]);
-        addresses.leave(two, ips[1]);
-        assert_eq!(addresses.rejoin(two), Some(ips[1]));
+        let ips = [addresses.allocate_for(one).unwrap(), addresses.allocate_for(two).unwrap()];
+        addresses.retain_for(one, ips[0]);
+        addresses.retain_for(two, ips[1]);
+        assert_eq!(addresses.allocate_for(two), Some(ips[1]));
         let others: Vec<_> = std::iter::from_fn(|| addresses.allocate()).collect();
         assert_eq!((others.len(), others.last()), (12, Some(&ips[0])));
-        assert_eq!(addresses.rejoin(one), None);
+        assert_eq!(addresses.allocate_for(one), None);
     }
 
     #[test]
-    fn a_freed_address_rests() {
-        let mut addresses = Addresses::new("10.0.0.0/28".parse().unwrap());
+    fn freed_address_is_not_reused_immediately() {
+        let mut addresses = AddressPool::new("10.0.0.0/28".parse().unwrap());
         let first = addresses.allocate().unwrap();
         addresses.release(first);
         assert_ne!(addresses.allocate(), Some(first));

@@ -24,25 +24,25 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 /// The retained events, each with its position in the sequence of all events. A repeated event gets a new
 /// position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Stored", into = "Stored")]
-pub struct Events {
+#[serde(from = "StoredEvents", into = "StoredEvents")]
+pub struct EventLog {
     kept: BTreeMap<u64, Arc<Event>>,
     /// Positions of the events that count against each retention limit.
-    shares: BTreeMap<Share, BTreeSet<u64>>,
+    buckets: BTreeMap<RetentionBucket, BTreeSet<u64>>,
 }
 
 /// Identifies a set of events that share a retention limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Share {
+struct RetentionBucket {
     /// An object such as `task/web-0`, or a kind such as `task`.
     name: String,
     by_users: bool,
 }
 
 /// Snapshot format of the event log: events keyed by position.
-type Stored = BTreeMap<u64, Arc<Event>>;
+type StoredEvents = BTreeMap<u64, Arc<Event>>;
 
-impl Events {
+impl EventLog {
     /// Iterates over the events, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.kept.values().map(Arc::as_ref)
@@ -62,7 +62,7 @@ impl Events {
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.last_key_value().map_or(0, |(last, _)| last + 1);
-        let [object, kind] = shares_of(&event);
+        let [object, kind] = buckets_of(&event);
         if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
@@ -73,10 +73,10 @@ impl Events {
         position
     }
 
-    fn repeated_by(&self, new: &Event, object: &Share) -> Option<u64> {
+    fn repeated_by(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
         let is_same =
             |old: &Event| (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by);
-        let last = self.shares.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
+        let last = self.buckets.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let (later, _earlier) = (same.next()?, same.next()?);
         // Preserve the order of user actions. Port forwarding is exempt: it emits an event per connection,
@@ -89,30 +89,32 @@ impl Events {
 
     /// Returns the position of an object's latest event, whether caused by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
-        let last = |by_users| self.shares.get(&Share { name: object.to_owned(), by_users })?.last().copied();
+        let last = |by_users| {
+            self.buckets.get(&RetentionBucket { name: object.to_owned(), by_users })?.last().copied()
+        };
         last(true).max(last(false))
     }
 
-    fn trim(&mut self, share: &Share, most: usize) {
+    fn trim(&mut self, bucket: &RetentionBucket, limit: usize) {
         while let Some(&oldest) =
-            self.shares.get(share).filter(|all| all.len() > most).and_then(BTreeSet::first)
+            self.buckets.get(bucket).filter(|all| all.len() > limit).and_then(BTreeSet::first)
         {
             self.remove(oldest);
         }
     }
 
     fn insert(&mut self, position: u64, event: Arc<Event>) {
-        for share in shares_of(&event) {
-            self.shares.entry(share).or_default().insert(position);
+        for share in buckets_of(&event) {
+            self.buckets.entry(share).or_default().insert(position);
         }
         self.kept.insert(position, event);
     }
 
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
-        for share in shares_of(&event) {
-            if self.shares.get_mut(&share).is_some_and(|all| all.remove(&position) && all.is_empty()) {
-                self.shares.remove(&share);
+        for share in buckets_of(&event) {
+            if self.buckets.get_mut(&share).is_some_and(|all| all.remove(&position) && all.is_empty()) {
+                self.buckets.remove(&share);
             }
         }
         Some(event)
@@ -120,21 +122,22 @@ impl Events {
 }
 
 /// Returns the retention buckets of an event's object and of the object's kind.
-fn shares_of(event: &Event) -> [Share; 2] {
+fn buckets_of(event: &Event) -> [RetentionBucket; 2] {
     let kind = event.object.split('/').next().unwrap_or_default();
-    [event.object.as_str(), kind].map(|name| Share { name: name.to_owned(), by_users: !event.by.is_empty() })
+    [event.object.as_str(), kind]
+        .map(|name| RetentionBucket { name: name.to_owned(), by_users: !event.by.is_empty() })
 }
 
-impl From<Stored> for Events {
-    fn from(stored: Stored) -> Events {
-        let mut events = Events::default();
+impl From<StoredEvents> for EventLog {
+    fn from(stored: StoredEvents) -> EventLog {
+        let mut events = EventLog::default();
         stored.into_iter().for_each(|(position, event)| events.insert(position, event));
         events
     }
 }
 
-impl From<Events> for Stored {
-    fn from(events: Events) -> Stored {
+impl From<EventLog> for StoredEvents {
+    fn from(events: EventLog) -> StoredEvents {
         events.kept
     }
 }
@@ -142,16 +145,26 @@ impl From<Events> for Stored {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::event::Level;
+    use dray_model::event::EventLevel;
 
     fn event(object: &str, message: &str, at_ms: u64) -> Event {
         let (object, message, reason, by) = (object.into(), message.into(), String::new(), String::new());
-        Event { index: 0, at_ms, level: Level::Info, object, reason, message, by, repeats: 0, first_ms: 0 }
+        Event {
+            index: 0,
+            at_ms,
+            level: EventLevel::Info,
+            object,
+            reason,
+            message,
+            by,
+            repeats: 0,
+            first_ms: 0,
+        }
     }
 
     #[test]
-    fn a_crash_loop_is_counted_and_a_later_one_is_told_apart() {
-        let mut events = Events::default();
+    fn crash_loop_is_deduplicated_within_window() {
+        let mut events = EventLog::default();
         for at_ms in (1..=240).chain([REPEAT_WITHIN_MS * 2]) {
             events.push(event("task/a-0", "runs", at_ms));
             events.push(event("task/a-0", "exited", at_ms));
@@ -161,8 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn what_users_did_keeps_its_order() {
-        let mut events = Events::default();
+    fn user_events_keep_their_order() {
+        let mut events = EventLog::default();
         let drain = ("ann", "drain");
         for (by, message) in [drain, drain, drain, ("ann", "uncordon"), drain, ("", "drained"), drain] {
             events.push(Event { by: by.into(), ..event("node/a", message, 1) });
@@ -171,8 +184,8 @@ mod tests {
     }
 
     #[test]
-    fn noise_pushes_out_only_its_own_like_and_a_snapshot_keeps_the_rest() {
-        let mut events = Events::default();
+    fn noise_evicts_only_its_own_bucket() {
+        let mut events = EventLog::default();
         let lost = events.push(event("node/node-3", "lost", 1));
         let exec = events.push(Event { by: "ann".into(), ..event("task/noisy-0", "sh", 1) });
         let quiet = events.push(event("task/quiet-0", "runs", 1));
@@ -186,6 +199,8 @@ mod tests {
         }
         assert_eq!(events.iter().count(), 2 + EVENTS_PER_KIND);
         assert!(events.get(lost).is_some() && events.get(exec).is_some());
-        assert!(serde_json::from_str::<Events>(&serde_json::to_string(&events).unwrap()).unwrap() == events);
+        assert!(
+            serde_json::from_str::<EventLog>(&serde_json::to_string(&events).unwrap()).unwrap() == events
+        );
     }
 }

@@ -11,14 +11,14 @@ const LEADERSHIPS_KEPT: usize = 1_000;
 
 /// A cluster's ID and the history of its Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct ClusterIdentity {
     cluster: Option<ClusterId>,
     generation: u64,
     /// Recent leader terms, oldest first.
     leaderships: VecDeque<Leadership>,
     /// The last log index of the leader terms that are no longer retained.
     forgotten_index: u64,
-    hold: Option<Hold>,
+    hold: Option<ClusterHold>,
 }
 
 /// The range of commands that one leader wrote in one term.
@@ -31,17 +31,17 @@ struct Leadership {
 /// A safety hold, entered when nodes prove that the Raft log has lost entries. Until an operator resolves it,
 /// the cluster accepts no changes and agents receive no assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct ClusterHold {
     /// When the first node reported the loss, in Unix milliseconds.
     pub since_ms: u64,
     /// The log position that each reporting node has seen.
     pub nodes: BTreeMap<NodeName, LogPosition>,
 }
 
-impl Identity {
+impl ClusterIdentity {
     /// Creates the identity of a newly bootstrapped cluster.
-    pub(crate) fn new(cluster: ClusterId) -> Identity {
-        Identity { cluster: Some(cluster), generation: 1, ..Identity::default() }
+    pub(crate) fn new(cluster: ClusterId) -> ClusterIdentity {
+        ClusterIdentity { cluster: Some(cluster), generation: 1, ..ClusterIdentity::default() }
     }
 
     /// Returns the cluster ID, or `None` on a scheduler whose data directory is empty.
@@ -55,7 +55,7 @@ impl Identity {
     }
 
     /// Returns the safety hold, if the cluster is on hold.
-    pub fn hold(&self) -> Option<&Hold> {
+    pub fn hold(&self) -> Option<&ClusterHold> {
         self.hold.as_ref()
     }
 
@@ -95,7 +95,7 @@ impl Identity {
 
     /// Puts the cluster on hold, or adds a node to the existing hold.
     pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
-        let hold = self.hold.get_or_insert_with(|| Hold { since_ms: now_ms, nodes: BTreeMap::new() });
+        let hold = self.hold.get_or_insert_with(|| ClusterHold { since_ms: now_ms, nodes: BTreeMap::new() });
         hold.nodes.insert(node, seen);
     }
 
@@ -113,18 +113,18 @@ impl Identity {
 mod tests {
     use super::*;
 
-    fn extended(mut log: Identity, leadership: u64, index: u64) -> Identity {
+    fn extended(mut log: ClusterIdentity, leadership: u64, index: u64) -> ClusterIdentity {
         log.record(leadership, index);
         log
     }
 
-    fn contains(log: &Identity, other: &Identity) -> bool {
+    fn contains(log: &ClusterIdentity, other: &ClusterIdentity) -> bool {
         log.check_contains(other.position().as_ref()).is_ok()
     }
 
     #[test]
-    fn a_restored_log_never_catches_up_with_what_it_lost() {
-        let copy = extended(Identity::new(ClusterId(1)), 100, 10);
+    fn restored_log_never_contains_lost_entries() {
+        let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
         let same_leader = extended(copy.clone(), 100, 11);
         let next_leader = extended(same_leader.clone(), 200, 20);
         let restored = extended(copy.clone(), 300, 500);
@@ -135,8 +135,8 @@ mod tests {
     }
 
     #[test]
-    fn a_new_generation_outranks_all_that_nodes_have_seen() {
-        let copy = extended(Identity::new(ClusterId(1)), 100, 10);
+    fn resume_supersedes_all_seen_generations() {
+        let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
         let mut lost = extended(copy.clone(), 200, 20);
         lost.resume();
         let mut restored = extended(copy, 300, 12);
@@ -150,17 +150,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_missed_many_elections_is_believed() {
-        let old = extended(Identity::new(ClusterId(1)), 1, 1);
+    fn position_older_than_history_is_accepted() {
+        let old = extended(ClusterIdentity::new(ClusterId(1)), 1, 1);
         let log = (2..2_000).fold(old.clone(), |log, number| extended(log, number, number));
         assert_eq!(log.leaderships.len(), LEADERSHIPS_KEPT);
         assert!(contains(&log, &old));
     }
 
     #[test]
-    fn other_clusters_are_told_apart() {
-        let (one, other) = (Identity::new(ClusterId(1)), Identity::new(ClusterId(2)));
-        assert!(!contains(&one, &other) && !contains(&Identity::default(), &one));
-        assert!(contains(&one, &Identity::default()), "a new node joins any cluster");
+    fn other_cluster_is_rejected() {
+        let (one, other) = (ClusterIdentity::new(ClusterId(1)), ClusterIdentity::new(ClusterId(2)));
+        assert!(!contains(&one, &other) && !contains(&ClusterIdentity::default(), &one));
+        assert!(contains(&one, &ClusterIdentity::default()), "a new node joins any cluster");
     }
 }

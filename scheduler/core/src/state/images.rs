@@ -15,11 +15,11 @@ impl State {
 
     /// Returns the superseded images that a workload revision or checkpoint still uses. A superseded image is
     /// deleted along with its last user.
-    pub(crate) fn former_images(&self) -> BTreeSet<&str> {
-        if !self.images().values().any(Image::is_former) {
+    pub(crate) fn superseded_images_in_use(&self) -> BTreeSet<&str> {
+        if !self.images().values().any(Image::is_superseded) {
             return BTreeSet::new();
         }
-        let revisions = self.templates_in_need().into_iter();
+        let revisions = self.needed_templates().into_iter();
         let checkpoints = self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec.template);
         let used = revisions.chain(checkpoints).flat_map(Template::images);
         used.filter(|image| self.images().contains_key(*image)).collect()
@@ -32,7 +32,8 @@ impl State {
             |template: &Template| template.images().any(|used| used == image.reference || used == pinned);
         let workload = self.workloads().values().find(|workload| {
             let revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
-            let mut run = revisions.filter(|(revision, _)| self.is_run(&workload.name, **revision));
+            let mut run =
+                revisions.filter(|(revision, _)| self.is_revision_in_use(&workload.name, **revision));
             uses(&workload.spec.template) || run.any(|(_, template)| uses(template))
         });
         let checkpoint = || self.checkpoints().values().find(|c| uses(&c.subject.spec.template));

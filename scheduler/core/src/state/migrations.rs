@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Number of finished migrations retained.
-pub const FINISHED_KEPT: usize = 200;
+pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
 
 /// The table of in-progress and recently finished migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,14 +41,14 @@ impl Migrations {
     }
 
     /// Clears the failure messages, but keeps which migrations failed.
-    pub(super) fn forget_failures(&mut self) {
+    pub(super) fn clear_failure_messages(&mut self) {
         for migration in self.records.values_mut() {
             migration.failure = migration.failure.take().map(|_| String::new());
         }
     }
 
     /// Allocates a new migration ID.
-    pub(super) fn number(&mut self) -> MigrationId {
+    pub(super) fn next_id(&mut self) -> MigrationId {
         self.count += 1;
         MigrationId(self.count)
     }
@@ -64,7 +64,7 @@ impl Migrations {
             self.finished.push_back(id);
             self.cleaned.remove(&id);
         }
-        let surplus = self.finished.len() > FINISHED_KEPT;
+        let surplus = self.finished.len() > FINISHED_MIGRATIONS_KEPT;
         let forgotten = if surplus { self.finished.pop_front() } else { None };
         if let Some(id) = forgotten {
             self.records.remove(&id);

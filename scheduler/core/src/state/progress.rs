@@ -5,27 +5,27 @@
 //! node, and no rolling update is in progress. A job is settled if its run has finished and all its tasks
 //! have exited. The planner examines every other workload, even if it can't currently act on it.
 
-use super::Tables;
+use super::StateTables;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::{Liveness, Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Progress {
-    counts: BTreeMap<WorkloadName, Counts>,
+pub(super) struct ReconcileIndex {
+    counts: BTreeMap<WorkloadName, TaskCounts>,
     unsettled: BTreeSet<WorkloadName>,
 }
 
 /// Task counts of one workload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Counts {
+struct TaskCounts {
     settled: u32,
     by_revision: BTreeMap<u64, u32>,
 }
 
-impl Progress {
-    pub(super) fn of(tables: &Tables) -> Progress {
-        let mut progress = Progress::default();
+impl ReconcileIndex {
+    pub(super) fn of(tables: &StateTables) -> ReconcileIndex {
+        let mut progress = ReconcileIndex::default();
         tables.workloads.keys().for_each(|name| progress.recount(tables, name));
         progress
     }
@@ -41,7 +41,7 @@ impl Progress {
     }
 
     /// Removes a task from the counts, before the task is overwritten or removed.
-    pub(super) fn drop_task(&mut self, tables: &Tables, task: &Task) {
+    pub(super) fn drop_task(&mut self, tables: &StateTables, task: &Task) {
         let Some(counts) = self.counts.get_mut(&task.id.workload) else { return };
         counts.settled -= u32::from(is_settled(tables, task));
         if let Some(count) = counts.by_revision.get_mut(&task.revision) {
@@ -50,39 +50,43 @@ impl Progress {
                 counts.by_revision.remove(&task.revision);
             }
         }
-        self.judge(tables, &task.id.workload);
+        self.update_settled(tables, &task.id.workload);
     }
 
     /// Adds a newly written task to the counts.
-    pub(super) fn count_task(&mut self, tables: &Tables, task: &Task) {
+    pub(super) fn count_task(&mut self, tables: &StateTables, task: &Task) {
         let counts = self.counts.entry(task.id.workload.clone()).or_default();
         counts.settled += u32::from(is_settled(tables, task));
         *counts.by_revision.entry(task.revision).or_default() += 1;
-        self.judge(tables, &task.id.workload);
+        self.update_settled(tables, &task.id.workload);
     }
 
     /// Recounts a workload's tasks, after the workload was written or one of its nodes changed liveness.
-    pub(super) fn recount(&mut self, tables: &Tables, name: &WorkloadName) {
+    pub(super) fn recount(&mut self, tables: &StateTables, name: &WorkloadName) {
         self.counts.remove(name);
         let first = TaskId { workload: name.clone(), slot: 0 };
         let last = TaskId { workload: name.clone(), slot: u32::MAX };
         tables.tasks.range(first..=last).for_each(|(_, task)| self.count_task(tables, task));
-        self.judge(tables, name);
+        self.update_settled(tables, name);
     }
 
     /// Recounts the workloads that the given tasks belong to.
-    pub(super) fn recount_all<'a>(&mut self, tables: &Tables, tasks: impl IntoIterator<Item = &'a TaskId>) {
+    pub(super) fn recount_all<'a>(
+        &mut self,
+        tables: &StateTables,
+        tasks: impl IntoIterator<Item = &'a TaskId>,
+    ) {
         let names: BTreeSet<&WorkloadName> = tasks.into_iter().map(|task| &task.workload).collect();
         names.into_iter().for_each(|name| self.recount(tables, name));
     }
 
-    fn judge(&mut self, tables: &Tables, name: &WorkloadName) {
-        let nothing = Counts::default();
+    fn update_settled(&mut self, tables: &StateTables, name: &WorkloadName) {
+        let nothing = TaskCounts::default();
         let counts = self.counts.get(name).unwrap_or(&nothing);
         let tasks: u32 = counts.by_revision.values().sum();
         let settled = tables.workloads.get(name).is_none_or(|workload| {
-            let wanted = if workload.is_over() { tasks } else { workload.wanted() };
-            let is_done = workload.rollout.is_none() && !workload.deleting && !waits_for_time(workload);
+            let wanted = if workload.is_finished() { tasks } else { workload.wanted() };
+            let is_done = workload.rollout.is_none() && !workload.deleting && !has_timer(workload);
             is_done && counts.settled == wanted && tasks == wanted
         });
         if tasks == 0 {
@@ -98,20 +102,20 @@ impl Progress {
 
 /// Whether a workload may need action just because time passes: a run's deadline, a cron schedule, or a job's
 /// TTL.
-fn waits_for_time(workload: &Workload) -> bool {
+fn has_timer(workload: &Workload) -> bool {
     let is_kept_for_ever = workload.spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none());
-    workload.is_at_work() || workload.spec.cron.is_some() || !is_kept_for_ever
+    workload.has_active_run() || workload.spec.cron.is_some() || !is_kept_for_ever
 }
 
-fn is_settled(tables: &Tables, task: &Task) -> bool {
+fn is_settled(tables: &StateTables, task: &Task) -> bool {
     let is_there = |node: &NodeName| tables.nodes.get(node).is_some_and(|n| n.liveness == Liveness::Ready);
     let Some(workload) = tables.workloads.get(&task.id.workload) else { return false };
-    if workload.is_over() {
+    if workload.is_finished() {
         return task.observed.phase == TaskPhase::Exited;
     }
     let current = workload.wants(task.id.slot) && task.revision == workload.revision;
     current
-        && task.desired == dray_model::Desired::Run
+        && task.desired == dray_model::DesiredState::Run
         && task.node.as_ref().is_some_and(is_there)
         && task.observed.phase != TaskPhase::Stopped
 }

@@ -11,13 +11,13 @@ pub const REQUESTS_KEPT: usize = 8192;
 /// The replies to the most recent successful requests. Rejected requests aren't cached: they changed nothing
 /// and are safe to retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Requests {
+pub struct ReplyCache {
     order: VecDeque<String>,
-    replies: BTreeMap<String, Remembered>,
+    replies: BTreeMap<String, CachedReply>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Remembered {
+struct CachedReply {
     /// Digest of the operation, to detect a request ID that is reused for a different operation.
     digest: u64,
     reply: Reply,
@@ -25,7 +25,7 @@ struct Remembered {
 
 /// The result of looking up a request ID in the reply cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Known<'a> {
+pub(crate) enum RequestLookup<'a> {
     /// The request ID isn't in the cache.
     New,
     /// The same request has already succeeded with this reply.
@@ -34,17 +34,17 @@ pub(crate) enum Known<'a> {
     Reused,
 }
 
-impl Requests {
-    pub(crate) fn look_up(&self, id: &str, digest: u64) -> Known<'_> {
+impl ReplyCache {
+    pub(crate) fn look_up(&self, id: &str, digest: u64) -> RequestLookup<'_> {
         match self.replies.get(id) {
-            None => Known::New,
-            Some(known) if known.digest == digest => Known::Repeated(&known.reply),
-            Some(_) => Known::Reused,
+            None => RequestLookup::New,
+            Some(known) if known.digest == digest => RequestLookup::Repeated(&known.reply),
+            Some(_) => RequestLookup::Reused,
         }
     }
 
     /// Clears the cached replies, but keeps which requests succeeded.
-    pub(super) fn forget_replies(&mut self) {
+    pub(super) fn clear_replies(&mut self) {
         self.replies.values_mut().for_each(|known| known.reply = Reply::Done);
     }
 
@@ -55,6 +55,6 @@ impl Requests {
             self.replies.remove(&oldest);
         }
         self.order.push_back(id.to_owned());
-        self.replies.insert(id.to_owned(), Remembered { digest, reply });
+        self.replies.insert(id.to_owned(), CachedReply { digest, reply });
     }
 }

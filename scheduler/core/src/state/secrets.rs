@@ -2,7 +2,7 @@
 
 use super::State;
 use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::secret::{Sealed, Secret, SecretId, Source, Values};
+use dray_model::secret::{SealedValue, SealedValues, Secret, SecretId, SecretRef};
 use dray_model::spec::Template;
 use dray_model::{Task, TaskPhase, Workload};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ impl State {
         let uses = |template: &Template| template.sources().any(|source| source.id == *id);
         let needs = |workload: &&Workload| {
             let from = workload.rollout.and_then(|rollout| rollout.from);
-            let is_needed = |revision| from == Some(revision) || self.is_run(&workload.name, revision);
+            let is_needed =
+                |revision| from == Some(revision) || self.is_revision_in_use(&workload.name, revision);
             let mut revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
             uses(&workload.spec.template) || revisions.any(|(of, template)| is_needed(*of) && uses(template))
         };
@@ -36,10 +37,10 @@ impl State {
 
     /// Whether a node may fetch a secret value: a task that runs on the node or is migrating to it must
     /// reference the value.
-    pub fn may_fetch(&self, node: &NodeName, wanted: &Source) -> bool {
+    pub fn may_fetch(&self, node: &NodeName, wanted: &SecretRef) -> bool {
         let here = self
             .tasks_on(node)
-            .filter(|task| task.observed.phase != TaskPhase::Stopped && !self.has_ended(task));
+            .filter(|task| task.observed.phase != TaskPhase::Stopped && !self.has_exited(task));
         let moves = self
             .migrations()
             .values()
@@ -55,24 +56,25 @@ impl State {
     /// Creates a placeholder secret with the given keys. Use only on a copy of the state for a dry run.
     pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
         let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
-        let value = |key| Sealed { fingerprint: present(key).unwrap_or_default(), ..Sealed::default() };
+        let value =
+            |key| SealedValue { fingerprint: present(key).unwrap_or_default(), ..SealedValue::default() };
         let values = keys.iter().map(|key| (key.clone(), value(key))).collect();
         self.put_secret(id, "", values);
     }
 
-    /// Sets a secret's values. Previous values are kept until [`State::forget_former_values`].
-    pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: Values) {
+    /// Sets a secret's values. Previous values are kept until [`State::prune_previous_values`].
+    pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: SealedValues) {
         let mut secret = Secret {
             id: id.clone(),
             created_ms: self.clock_ms(),
             project: project.into(),
             values,
-            former: Vec::new(),
+            previous: Vec::new(),
         };
         if let Some(old) = self.tables.secrets.remove(&id.to_string()) {
             secret.created_ms = old.created_ms;
             secret.project = old.project;
-            secret.former = std::iter::once(old.values).chain(old.former).collect();
+            secret.previous = std::iter::once(old.values).chain(old.previous).collect();
         }
         self.tables.secrets.insert(id.to_string(), secret);
     }
@@ -82,17 +84,17 @@ impl State {
     }
 
     /// Removes the previous values of a secret that no workload, revision or checkpoint is pinned to.
-    pub(crate) fn forget_former_values(&mut self, id: &SecretId) {
+    pub(crate) fn prune_previous_values(&mut self, id: &SecretId) {
         let Some(secret) = self.secret(id) else { return };
         let revisions =
             self.tables.templates.values().flat_map(|revisions| revisions.values()).map(Arc::as_ref);
         let specs = self.workloads().values().map(|workload| &workload.spec);
         let specs = specs.chain(self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec));
         let sources = revisions.chain(specs.map(|spec| &spec.template)).flat_map(Template::sources);
-        let meant: Vec<&Values> =
+        let meant: Vec<&SealedValues> =
             sources.filter(|source| source.id == *id).filter_map(|source| secret.version(source)).collect();
-        let former = secret.former.iter().filter(|values| meant.contains(values)).cloned().collect();
-        self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.former = former);
+        let former = secret.previous.iter().filter(|values| meant.contains(values)).cloned().collect();
+        self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.previous = former);
     }
 
     /// Updates the secret pins in all revisions of a workload without restarting its tasks. Returns whether
@@ -105,7 +107,7 @@ impl State {
         }
         *old = new;
         let tasks: Vec<Task> = self.tasks_of(name).cloned().collect();
-        tasks.iter().for_each(|task| self.concern_task(task));
+        tasks.iter().for_each(|task| self.affect_task(task));
         true
     }
 

@@ -1,6 +1,6 @@
 //! The cluster's volumes, and the volume directories that nodes have yet to remove.
 
-use super::Tables;
+use super::StateTables;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Volume, VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ impl Volumes {
 
     /// Returns a slot's volumes, excluding detached ones. They are all on the same node.
     pub fn of_slot(&self, slot: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
-        self.all_of_slot(slot).filter(|volume| !volume.id.is_left_behind())
+        self.all_of_slot(slot).filter(|volume| !volume.id.is_detached())
     }
 
     /// Returns a slot's volumes, including detached ones.
@@ -56,7 +56,7 @@ impl Volumes {
     }
 
     /// Records that a node has removed a directory. Returns whether the removal was pending.
-    pub(super) fn discarded(&mut self, node: &NodeName, dir: &VolumeDir) -> bool {
+    pub(super) fn confirm_discarded(&mut self, node: &NodeName, dir: &VolumeDir) -> bool {
         let Some(dirs) = self.discarded.get_mut(node) else { return false };
         let was_there = dirs.remove(dir);
         if dirs.is_empty() {
@@ -71,7 +71,7 @@ impl Volumes {
     }
 }
 
-impl Tables {
+impl StateTables {
     /// Returns the volumes that migrate with a task: all volumes of its slot, if its template declares any.
     pub(super) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         let revisions = self.templates.get(&id.workload);

@@ -1,12 +1,12 @@
 //! All mutations of the state. Each one keeps the indexes consistent, records the change for watchers, and
 //! marks the affected nodes, whose assignments must be sent again.
 
-use super::{Addresses, Grants, Identity, Requests, State};
-use crate::council::Councils;
-use crate::level::Level;
-use crate::outcome::{Change, Concerned};
+use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State};
+use crate::outcome::{AffectedNodes, Change};
+use crate::version::ClusterVersion;
+use crate::witness::WitnessSets;
 use dray_model::balancer::BalancerSettings;
-use dray_model::event::{Event, Level as Severity};
+use dray_model::event::{Event, EventLevel as Severity};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
 use dray_model::spec::Template;
@@ -38,27 +38,27 @@ impl State {
     }
 
     /// Returns the nodes affected by the changes since the last call.
-    pub(crate) fn take_concerned(&mut self) -> Concerned {
+    pub(crate) fn take_affected(&mut self) -> AffectedNodes {
         std::mem::take(&mut self.concerned)
     }
 
-    pub(crate) fn set_level(&mut self, level: Level) {
+    pub(crate) fn set_cluster_version(&mut self, level: ClusterVersion) {
         self.tables.level = level;
-        self.concerned = Concerned::everyone();
+        self.concerned = AffectedNodes::all();
     }
 
     /// Edits the witness nodes, which agents consult when there is no leader.
-    pub(crate) fn edit_councils(&mut self, edit: impl FnOnce(&mut Councils)) {
-        let before = self.councils().since();
-        edit(&mut self.tables.councils);
-        self.concerned.everyone |= self.councils().since() != before;
+    pub(crate) fn edit_witnesses(&mut self, edit: impl FnOnce(&mut WitnessSets)) {
+        let before = self.witnesses().since();
+        edit(&mut self.tables.witness_sets);
+        self.concerned.all |= self.witnesses().since() != before;
     }
 
     pub(crate) fn set_balancer(&mut self, settings: BalancerSettings) {
         self.tables.balancer = settings;
     }
 
-    pub(crate) fn identity_mut(&mut self) -> &mut Identity {
+    pub(crate) fn identity_mut(&mut self) -> &mut ClusterIdentity {
         &mut self.tables.identity
     }
 
@@ -68,25 +68,25 @@ impl State {
         self.tables.migrations.skip_below(floor);
     }
 
-    pub(crate) fn addresses_mut(&mut self) -> &mut Addresses {
+    pub(crate) fn addresses_mut(&mut self) -> &mut AddressPool {
         &mut self.tables.addresses
     }
 
     /// Allocates a service IP, or returns `None` if the range is exhausted. A recreated workload gets its
     /// previous IP, because clients cache it.
-    pub(crate) fn allocate_service_address(&mut self, name: &WorkloadName) -> Option<Ipv4Addr> {
-        self.tables.service_addresses.rejoin(name.as_str())
+    pub(crate) fn allocate_service_ip(&mut self, name: &WorkloadName) -> Option<Ipv4Addr> {
+        self.tables.service_addresses.allocate_for(name.as_str())
     }
 
-    pub(crate) fn grants_mut(&mut self) -> &mut Grants {
+    pub(crate) fn epoch_grants_mut(&mut self) -> &mut EpochGrants {
         &mut self.tables.grants
     }
 
-    pub(crate) fn requests(&self) -> &Requests {
+    pub(crate) fn requests(&self) -> &ReplyCache {
         &self.tables.requests
     }
 
-    pub(crate) fn requests_mut(&mut self) -> &mut Requests {
+    pub(crate) fn requests_mut(&mut self) -> &mut ReplyCache {
         &mut self.tables.requests
     }
 
@@ -101,24 +101,24 @@ impl State {
         // A spec restored from a checkpoint contains pins, which apply only to the first revision.
         workload.spec.template = workload.spec.template.without_pins();
         match workload.spec.template.affinity.names_workloads() {
-            true => self.neighborly.insert(name.clone()),
-            false => self.neighborly.remove(&name),
+            true => self.with_affinity.insert(name.clone()),
+            false => self.with_affinity.remove(&name),
         };
         let network = workload.spec.network();
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload);
         if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
-            self.concern_volumes_of(&name);
+            self.affect_volume_nodes(&name);
         }
         if old.is_none_or(|old| old.spec.network() != network) {
             let nodes: Vec<NodeName> = self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
             self.concerned.nodes.extend(nodes);
         }
         self.progress.recount(&self.tables, &name);
-        self.forget_unused_templates(&name);
+        self.prune_templates(&name);
         // Migration targets receive the workload's node loss policy.
-        self.concern_movers(|migration| migration.task.workload == name);
-        self.concern_keepers_of_former_images();
+        self.affect_migration_nodes(|migration| migration.task.workload == name);
+        self.affect_superseded_image_holders();
         self.changes.push(Change::Workload(name));
     }
 
@@ -129,36 +129,36 @@ impl State {
     }
 
     /// Updates a revision's template in place, without restarting its tasks.
-    pub(crate) fn adjust_template(&mut self, name: &WorkloadName, revision: u64, to: &Template) {
-        let Some(adjusted) = self.template(name, revision).map(|present| present.adjusted(to)) else {
+    pub(crate) fn update_template_in_place(&mut self, name: &WorkloadName, revision: u64, to: &Template) {
+        let Some(adjusted) = self.template(name, revision).map(|present| present.updated_in_place(to)) else {
             return;
         };
         let tasks: Vec<Task> =
             self.tasks_of(name).filter(|task| task.revision == revision).cloned().collect();
-        let moves = self.migrations().values().filter(|migration| migration.task.workload == *name);
-        let moves: Vec<Migration> = moves.cloned().collect();
+        let migrations = self.migrations().values().filter(|migration| migration.task.workload == *name);
+        let migrations: Vec<Migration> = migrations.cloned().collect();
         tasks.iter().for_each(|task| self.usage.drop_task(&self.tables, task));
-        moves.iter().for_each(|migration| self.usage.drop_migration(&self.tables, migration));
+        migrations.iter().for_each(|migration| self.usage.drop_migration(&self.tables, migration));
         self.keep_template(name, revision, adjusted.into());
         tasks.iter().for_each(|task| self.usage.count_task(&self.tables, task));
-        moves.iter().for_each(|migration| self.usage.count_migration(&self.tables, migration));
-        tasks.iter().for_each(|task| self.concern_task(task));
+        migrations.iter().for_each(|migration| self.usage.count_migration(&self.tables, migration));
+        tasks.iter().for_each(|task| self.affect_task(task));
     }
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
         let removed = self.tables.workloads.remove(name);
         if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
-            self.tables.service_addresses.leave(name.as_str(), ip);
+            self.tables.service_addresses.retain_for(name.as_str(), ip);
         }
         self.tables.templates.remove(name);
-        self.neighborly.remove(name);
-        self.concern_volumes_of(name);
+        self.with_affinity.remove(name);
+        self.affect_volume_nodes(name);
         self.progress.recount(&self.tables, name);
-        self.concern_keepers_of_former_images();
+        self.affect_superseded_image_holders();
         self.changes.push(Change::Workload(name.clone()));
     }
 
-    fn forget_unused_templates(&mut self, name: &WorkloadName) {
+    fn prune_templates(&mut self, name: &WorkloadName) {
         let workload = self.tables.workloads.get(name);
         let is_known = |revision: u64| {
             workload.is_some_and(|w| w.revision == revision || w.revisions.contains_key(&revision))
@@ -173,9 +173,10 @@ impl State {
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let old = self.tables.tasks.get(&task.id).cloned();
         task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
-        let turned_ms = old.as_ref().filter(|old| !has_turned(old, &task)).map(|old| old.observed.turned_ms);
-        task.observed.turned_ms = turned_ms.unwrap_or(self.tables.clock_ms);
-        let same = old.as_ref().is_some_and(|old| told_of(old) == told_of(&task));
+        let turned_ms =
+            old.as_ref().filter(|old| !is_transition(old, &task)).map(|old| old.observed.last_transition_ms);
+        task.observed.last_transition_ms = turned_ms.unwrap_or(self.tables.clock_ms);
+        let same = old.as_ref().is_some_and(|old| assignment_fields(old) == assignment_fields(&task));
         if let Some(old) = &old {
             self.usage.drop_task(&self.tables, old);
             self.progress.drop_task(&self.tables, old);
@@ -184,8 +185,8 @@ impl State {
         self.progress.count_task(&self.tables, &task);
         // A status change that only confirms the assignment doesn't affect any node.
         if !same {
-            old.iter().for_each(|old| self.concern_task(old));
-            self.concern_task(&task);
+            old.iter().for_each(|old| self.affect_task(old));
+            self.affect_task(&task);
         }
         let id = task.id.clone();
         match task.restore.is_some() {
@@ -195,8 +196,8 @@ impl State {
         let replaced = old.is_some_and(|old| old.revision != task.revision);
         self.tables.tasks.insert(id.clone(), task);
         if replaced {
-            self.forget_unused_templates(&id.workload);
-            self.concern_keepers_of_former_images();
+            self.prune_templates(&id.workload);
+            self.affect_superseded_image_holders();
         }
         self.changes.push(Change::Task(id));
     }
@@ -214,13 +215,13 @@ impl State {
         let Some(task) = self.task(id).cloned() else { return };
         self.usage.drop_task(&self.tables, &task);
         self.progress.drop_task(&self.tables, &task);
-        self.concern_task(&task);
+        self.affect_task(&task);
         self.tables.tasks.remove(id);
         self.restoring.remove(id);
         self.tables.addresses.release(task.ip);
         self.tables.grants.retire(id);
-        self.forget_unused_templates(&id.workload);
-        self.concern_keepers_of_former_images();
+        self.prune_templates(&id.workload);
+        self.affect_superseded_image_holders();
         self.changes.push(Change::Task(id.clone()));
     }
 
@@ -230,14 +231,14 @@ impl State {
         let (liveness, addresses) = (node.liveness, addresses_of(&node));
         let old = self.tables.nodes.insert(name.clone(), node);
         if old.as_ref().is_none_or(|old| old.liveness != liveness) {
-            self.share_anew(&name);
+            self.reindex_node(&name);
         }
         if old.is_none_or(|old| addresses_of(&old) != addresses) {
-            self.concern_copied_to(&name);
-            self.concerned.everyone |= self.councils().seats(&name);
-            self.concerned.duties = true;
+            self.affect_replication_sources(&name);
+            self.concerned.all |= self.witnesses().contains(&name);
+            self.concerned.checkpoints = true;
         }
-        self.concern_node(&name);
+        self.affect_node(&name);
         self.changes.push(Change::Node(name));
     }
 
@@ -252,31 +253,31 @@ impl State {
     pub(crate) fn remove_node(&mut self, node: &Node) {
         self.tables.nodes.remove(&node.name);
         self.tables.sessions.remove(&node.name);
-        self.tables.addresses.leave(node.name.as_str(), node.overlay_ip);
-        self.share_anew(&node.name);
-        self.concerned.everyone |= self.councils().seats(&node.name);
-        self.concern_node(&node.name);
+        self.tables.addresses.retain_for(node.name.as_str(), node.overlay_ip);
+        self.reindex_node(&node.name);
+        self.concerned.all |= self.witnesses().contains(&node.name);
+        self.affect_node(&node.name);
         self.changes.push(Change::Node(node.name.clone()));
     }
 
     /// Updates the indexes after a node's liveness changed or it was removed. Other nodes may have to store
     /// its images and checkpoints.
-    fn share_anew(&mut self, name: &NodeName) {
+    fn reindex_node(&mut self, name: &NodeName) {
         self.progress.recount_all(&self.tables, &self.usage.of_node(name).tasks);
-        let concerned = self.shares.update_node(&self.tables, name);
+        let concerned = self.keepers.update_node(&self.tables, name);
         self.concerned.nodes.extend(concerned);
-        self.concerned.duties = true;
+        self.concerned.checkpoints = true;
     }
 
     /// Starts a new session for a node. The session ID is the current log index.
-    pub(crate) fn begin_session(&mut self, name: &NodeName) -> u64 {
+    pub(crate) fn start_session(&mut self, name: &NodeName) -> u64 {
         let session = self.tables.applied;
         self.tables.sessions.insert(name.clone(), session);
         session
     }
 
     pub(crate) fn next_migration(&mut self) -> MigrationId {
-        self.tables.migrations.number()
+        self.tables.migrations.next_id()
     }
 
     /// Creates or updates a migration.
@@ -291,7 +292,7 @@ impl State {
         let forgotten = self.tables.migrations.put(migration);
         self.changes.extend(forgotten.map(Change::Migration));
         // A migration group is frozen together, so the nodes of every member need this update.
-        self.concern_movers(|other| other.id == id || (group.is_some() && other.group == group));
+        self.affect_migration_nodes(|other| other.id == id || (group.is_some() && other.group == group));
     }
 
     pub(crate) fn mark_cleaned(&mut self, id: MigrationId) {
@@ -307,8 +308,8 @@ impl State {
         }
         let reference = image.reference.clone();
         self.tables.images.insert(reference.clone(), image);
-        self.shares.update_image(&self.tables, &reference);
-        self.concerned.everyone = true;
+        self.keepers.update_image(&self.tables, &reference);
+        self.concerned.all = true;
         self.changes.push(Change::Image(reference));
     }
 
@@ -328,14 +329,14 @@ impl State {
 
     pub(crate) fn remove_image(&mut self, reference: &str) {
         self.tables.images.remove(reference);
-        self.shares.update_image(&self.tables, reference);
-        self.concerned.everyone = true;
+        self.keepers.update_image(&self.tables, reference);
+        self.concerned.all = true;
         self.changes.push(Change::Image(reference.to_owned()));
     }
 
     /// Creates or updates a volume.
     pub(crate) fn put_volume(&mut self, volume: Volume) {
-        self.concern_volume(&volume);
+        self.affect_volume(&volume);
         self.uncount_volume(&volume.id);
         self.usage.count_volume(&volume);
         self.tables.volumes.put(volume);
@@ -345,7 +346,7 @@ impl State {
     pub(crate) fn remove_volume(&mut self, id: &VolumeId) {
         self.uncount_volume(id);
         if let Some(volume) = self.tables.volumes.remove(id) {
-            self.concern_volume(&volume);
+            self.affect_volume(&volume);
         }
     }
 
@@ -353,7 +354,7 @@ impl State {
         if let Some(old) = self.tables.volumes.records().get(id) {
             self.usage.drop_volume(old);
             self.concerned.nodes.insert(old.node.clone());
-            self.concerned.nodes.extend(old.copy.iter().map(|copy| copy.node.clone()));
+            self.concerned.nodes.extend(old.replica.iter().map(|copy| copy.node.clone()));
         }
     }
 
@@ -367,7 +368,7 @@ impl State {
 
     /// Records that a node has removed a discarded volume directory.
     pub(crate) fn volume_discarded(&mut self, node: &NodeName, dir: &VolumeDir) {
-        if self.tables.volumes.discarded(node, dir) {
+        if self.tables.volumes.confirm_discarded(node, dir) {
             self.concerned.nodes.insert(node.clone());
         }
     }
@@ -378,25 +379,25 @@ impl State {
 
     /// Marks the nodes that hold a workload's volumes as affected, because they receive the replication
     /// interval.
-    fn concern_volumes_of(&mut self, workload: &WorkloadName) {
+    fn affect_volume_nodes(&mut self, workload: &WorkloadName) {
         let theirs =
             self.tables.volumes.records().values().filter(|volume| volume.id.task.workload == *workload);
         self.concerned.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
     /// Marks the nodes that replicate volumes to node `name` as affected, because they receive its address.
-    fn concern_copied_to(&mut self, name: &NodeName) {
+    fn affect_replication_sources(&mut self, name: &NodeName) {
         let volumes = self.tables.volumes.records().values();
-        let copied = volumes.filter(|volume| volume.copy.as_ref().is_some_and(|copy| copy.node == *name));
+        let copied = volumes.filter(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *name));
         self.concerned.nodes.extend(copied.map(|volume| volume.node.clone()));
     }
 
     /// Marks as affected a volume's node, its replica's node, and the nodes that its task is migrating
     /// between.
-    fn concern_volume(&mut self, volume: &Volume) {
+    fn affect_volume(&mut self, volume: &Volume) {
         self.concerned.nodes.insert(volume.node.clone());
-        self.concerned.nodes.extend(volume.copy.iter().map(|copy| copy.node.clone()));
-        self.concern_movers(|migration| migration.task == volume.id.task);
+        self.concerned.nodes.extend(volume.replica.iter().map(|copy| copy.node.clone()));
+        self.affect_migration_nodes(|migration| migration.task == volume.id.task);
         self.changes.push(Change::Volume(volume.id.clone()));
     }
 
@@ -413,35 +414,35 @@ impl State {
     }
 
     fn checkpoint_changed(&mut self, name: CheckpointName) {
-        self.shares.update_checkpoint(&self.tables, &name);
-        self.concerned.duties = true;
-        self.concern_keepers_of_former_images();
+        self.keepers.update_checkpoint(&self.tables, &name);
+        self.concerned.checkpoints = true;
+        self.affect_superseded_image_holders();
         self.changes.push(Change::Checkpoint(name));
     }
 
     /// Marks as affected a task's node and the nodes that the task is migrating between.
-    pub(super) fn concern_task(&mut self, task: &Task) {
+    pub(super) fn affect_task(&mut self, task: &Task) {
         self.concerned.nodes.extend(task.node.clone());
-        self.concerned.duties |= task.restore.is_some();
-        self.concern_movers(|migration| migration.task == task.id);
+        self.concerned.checkpoints |= task.restore.is_some();
+        self.affect_migration_nodes(|migration| migration.task == task.id);
     }
 
     /// Marks as affected a node and its peers in unfinished migrations.
-    fn concern_node(&mut self, name: &NodeName) {
+    fn affect_node(&mut self, name: &NodeName) {
         self.concerned.nodes.insert(name.clone());
-        self.concern_movers(|migration| migration.source == *name || migration.target == *name);
+        self.affect_migration_nodes(|migration| migration.source == *name || migration.target == *name);
     }
 
-    fn concern_movers(&mut self, moves: impl Fn(&Migration) -> bool) {
-        let open = self.tables.migrations.records().values().filter(|m| !m.phase.is_final() && moves(m));
+    fn affect_migration_nodes(&mut self, selects: impl Fn(&Migration) -> bool) {
+        let open = self.tables.migrations.records().values().filter(|m| !m.phase.is_final() && selects(m));
         self.concerned.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
     }
 
     /// Marks the nodes that store superseded images as affected, so that they drop an image once it is
     /// unused. Such images are rare.
-    fn concern_keepers_of_former_images(&mut self) {
-        for image in self.tables.images.values().filter(|image| image.is_former()) {
-            let keepers = self.shares.of_image(&image.reference);
+    fn affect_superseded_image_holders(&mut self) {
+        for image in self.tables.images.values().filter(|image| image.is_superseded()) {
+            let keepers = self.keepers.of_image(&image.reference);
             self.concerned.nodes.extend(image.holders.iter().chain(keepers).cloned());
         }
     }
@@ -465,7 +466,7 @@ impl State {
 
 /// Whether a task update is a status transition: the task became ready or unready, restarted, or failed to
 /// start for the first time. The failure message persists while the node retries, so retries don't count.
-fn has_turned(old: &Task, new: &Task) -> bool {
+fn is_transition(old: &Task, new: &Task) -> bool {
     let is_ready = new.observed.is_ready();
     let fails = |task: &Task| task.observed.phase == TaskPhase::Failed;
     let is_another = old.revision != new.revision || old.epoch != new.epoch;
@@ -476,7 +477,7 @@ fn has_turned(old: &Task, new: &Task) -> bool {
 }
 
 /// Returns the fields of a task that determine what nodes are sent.
-fn told_of(task: &Task) -> impl PartialEq + use<'_> {
+fn assignment_fields(task: &Task) -> impl PartialEq + use<'_> {
     (
         &task.node,
         task.epoch,
@@ -493,5 +494,5 @@ fn told_of(task: &Task) -> impl PartialEq + use<'_> {
 
 /// Returns the addresses of a node that are sent to other nodes.
 fn addresses_of(node: &Node) -> impl PartialEq + use<> {
-    (node.about.peer_address, node.about.underlay_ip, node.overlay_ip)
+    (node.info.peer_address, node.info.underlay_ip, node.overlay_ip)
 }

@@ -2,47 +2,49 @@
 
 use dray_model::assignment::Assignment;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
-use dray_model::migration::Freeze;
-use dray_model::{CheckpointPhase, Desired, Liveness, Migration, MigrationPhase, Task, TaskPhase};
+use dray_model::migration::FreezeTrigger;
+use dray_model::{CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase};
 use proptest::prelude::*;
-use scheduler_core::assignment::Duties;
-use scheduler_core::plan::Config;
-use scheduler_core::{Concerned, State, assignment};
+use scheduler_core::assignment::CheckpointAssignments;
+use scheduler_core::plan::PlannerConfig;
+use scheduler_core::{AffectedNodes, State, assignment};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks all invariants across one log entry.
-pub(crate) fn hold(before: &State, after: &State) -> Result<(), TestCaseError> {
+pub(crate) fn check_all(before: &State, after: &State) -> Result<(), TestCaseError> {
     states_only_advance(before, after)?;
-    only_what_is_restored_is_committed(before, after)?;
-    one_owner_and_one_address(after)?;
+    commit_requires_restore(before, after)?;
+    owners_and_ips_are_unique(after)?;
     capacity_holds(before, after)?;
-    what_is_done_is_not_done_again(before, after)?;
-    fences_are_true(after)?;
-    groups_share_their_fate(after)?;
-    no_node_is_in_too_many_moves(after)?;
-    nobody_freezes_alone(after)?;
-    at_most_one_node_is_told_to_run(after)?;
-    only_what_runs_is_being_kept(after)?;
-    files_stay_the_same(before, after)?;
+    finished_tasks_never_restart(before, after)?;
+    fences_match_migrations(after)?;
+    groups_are_atomic(after)?;
+    migration_limits_hold(after)?;
+    groups_freeze_together(after)?;
+    tasks_are_assigned_once(after)?;
+    checkpoints_need_running_task(after)?;
+    task_images_stay_pinned(before, after)?;
     volumes_are_with_their_tasks(after)?;
-    volumes_stay(before, after)?;
-    what_is_needed_stays(before, after)
+    volumes_are_never_lost(before, after)?;
+    checkpoint_chains_stay_complete(before, after)
 }
 
 /// The assignments of nodes that an entry doesn't mark as affected are unchanged.
-pub(crate) fn only_the_concerned_have_news(
+pub(crate) fn only_affected_assignments_change(
     before: &State,
     after: &State,
-    concerned: &Concerned,
+    concerned: &AffectedNodes,
 ) -> Result<(), TestCaseError> {
-    if concerned.everyone {
+    if concerned.all {
         return Ok(());
     }
-    let (old, new) = (Duties::of(before), Duties::of(after));
-    let told_of_duties: BTreeSet<&NodeName> =
-        if concerned.duties { new.changed_since(&old).collect() } else { BTreeSet::new() };
+    let (old, new) = (CheckpointAssignments::of(before), CheckpointAssignments::of(after));
+    let with_changed_checkpoints: BTreeSet<&NodeName> =
+        if concerned.checkpoints { new.changed_since(&old).collect() } else { BTreeSet::new() };
     let others = after.nodes().keys().filter(|name| before.node(name).is_some());
-    for node in others.filter(|name| !concerned.nodes.contains(name) && !told_of_duties.contains(name)) {
+    for node in
+        others.filter(|name| !concerned.nodes.contains(name) && !with_changed_checkpoints.contains(name))
+    {
         let (was, is) = (without_holders(before, node), without_holders(after, node));
         prop_assert_eq!(was, is, "the assignment of {} changed, but the node isn't marked as affected", node);
     }
@@ -71,7 +73,7 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
     for (id, new) in after.tasks() {
         let Some(old) = before.task(id) else { continue };
         let same = old.epoch == new.epoch && old.created_ms == new.created_ms;
-        let revived = old.desired == Desired::Stop && new.desired == Desired::Run;
+        let revived = old.desired == DesiredState::Stop && new.desired == DesiredState::Run;
         prop_assert!(!(same && revived), "{} was stopped and set to run again in the same epoch", id);
         let ended = old.observed.phase == TaskPhase::Stopped;
         prop_assert!(
@@ -84,7 +86,7 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
     Ok(())
 }
 
-fn one_owner_and_one_address(state: &State) -> Result<(), TestCaseError> {
+fn owners_and_ips_are_unique(state: &State) -> Result<(), TestCaseError> {
     let mut seen = BTreeSet::new();
     let tasks = state.tasks().values().map(|task| task.ip);
     for ip in tasks.chain(state.nodes().values().map(|node| node.overlay_ip)) {
@@ -110,7 +112,7 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
     }
     for node in after.nodes().values() {
         // Compare each resource separately: a node without free memory can still hold a volume replica.
-        let excess = |state: &State| state.used(&node.name).minus(node.about.room());
+        let excess = |state: &State| state.used(&node.name).minus(node.info.allocatable());
         prop_assert!(
             excess(after).fits(excess(before)),
             "{} is overcommitted by {:?}",
@@ -122,7 +124,7 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
 }
 
 /// A task that has exited permanently gets no new instance at the same revision.
-fn what_is_done_is_not_done_again(before: &State, after: &State) -> Result<(), TestCaseError> {
+fn finished_tasks_never_restart(before: &State, after: &State) -> Result<(), TestCaseError> {
     for (id, old) in before.tasks().iter().filter(|(_, task)| before.is_done(task)) {
         let same = |new: &&Task| (new.created_ms, new.revision) == (old.created_ms, old.revision);
         let Some(new) = after.task(id).filter(same).filter(|new| new.restore.is_none()) else { continue };
@@ -137,7 +139,12 @@ fn volumes_are_with_their_tasks(state: &State) -> Result<(), TestCaseError> {
         let template = state.template(&task.id.workload, task.revision);
         for volume in state.volumes().of_slot(&task.id).filter(|_| template.is_some_and(|t| t.has_volumes()))
         {
-            prop_assert_eq!(Some(&volume.node), task.node.as_ref(), "{} is not on its task's node", volume.id);
+            prop_assert_eq!(
+                Some(&volume.node),
+                task.node.as_ref(),
+                "{} is not on its task's node",
+                volume.id
+            );
         }
     }
     for node in state.nodes().keys() {
@@ -149,7 +156,7 @@ fn volumes_are_with_their_tasks(state: &State) -> Result<(), TestCaseError> {
 }
 
 /// Volumes may be renamed or migrated but never disappear, because these tests never delete one.
-fn volumes_stay(before: &State, after: &State) -> Result<(), TestCaseError> {
+fn volumes_are_never_lost(before: &State, after: &State) -> Result<(), TestCaseError> {
     let made = |state: &State| -> BTreeSet<(TaskId, u64)> {
         let all = state.volumes().records().values();
         all.map(|volume| (volume.id.task.clone(), volume.created_ms)).collect()
@@ -159,35 +166,45 @@ fn volumes_stay(before: &State, after: &State) -> Result<(), TestCaseError> {
 }
 
 /// A task is fenced by its own undecided migration, and by no other.
-fn fences_are_true(state: &State) -> Result<(), TestCaseError> {
+fn fences_match_migrations(state: &State) -> Result<(), TestCaseError> {
     for migration in state.migrations().values().filter(|m| m.is_undecided()) {
         let task = state.task(&migration.task);
         let fenced = task.is_some_and(|task| {
             task.migration == Some(migration.id)
                 && task.epoch == migration.epoch
                 && task.node.as_ref() == Some(&migration.source)
-                && task.desired == Desired::Run
+                && task.desired == DesiredState::Run
         });
         prop_assert!(fenced, "{} doesn't fence its task", migration.id);
         let target = state.node(&migration.target);
-        prop_assert!(target.is_some_and(|node| node.liveness == Liveness::Ready), "an undecided migration has a lost target");
+        prop_assert!(
+            target.is_some_and(|node| node.liveness == Liveness::Ready),
+            "an undecided migration has a lost target"
+        );
     }
     for migration in state.migrations().values().filter(|m| !m.phase.is_final()) {
         let task = state.task(&migration.task);
         prop_assert!(task.is_some(), "{} is unfinished but its task is gone", migration.id);
         let awaited = task.is_some_and(|task| task.epoch == migration.epoch.next());
-        prop_assert!(!state.is_cleaned(migration.id) || awaited, "{} waits for a target that doesn't own the task", migration.id);
+        prop_assert!(
+            !state.is_cleaned(migration.id) || awaited,
+            "{} waits for a target that doesn't own the task",
+            migration.id
+        );
     }
     for task in state.tasks().values() {
         let open = task.migration.and_then(|id| state.migration(id));
         prop_assert!(task.migration.is_none() || open.is_some_and(|m| m.task == task.id));
-        prop_assert!(open.is_none_or(|m| m.phase < MigrationPhase::Resumed), "a task is fenced by a finished migration");
+        prop_assert!(
+            open.is_none_or(|m| m.phase < MigrationPhase::Resumed),
+            "a task is fenced by a finished migration"
+        );
     }
     Ok(())
 }
 
 /// After every entry, the migrations of a group are all undecided, all committed or all aborted.
-fn groups_share_their_fate(state: &State) -> Result<(), TestCaseError> {
+fn groups_are_atomic(state: &State) -> Result<(), TestCaseError> {
     let mut fates: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
     for migration in state.migrations().values() {
         let fate = match migration.phase {
@@ -204,7 +221,7 @@ fn groups_share_their_fate(state: &State) -> Result<(), TestCaseError> {
 }
 
 /// A migration is committed only after every migration in its group has been restored.
-fn only_what_is_restored_is_committed(before: &State, after: &State) -> Result<(), TestCaseError> {
+fn commit_requires_restore(before: &State, after: &State) -> Result<(), TestCaseError> {
     let restored = |m: &Migration| m.history.iter().any(|time| time.phase == MigrationPhase::Restored);
     for new in after.migrations().values().filter(|m| !m.is_undecided()) {
         let was_open = before.migration(new.id).is_some_and(Migration::is_undecided);
@@ -220,15 +237,15 @@ fn only_what_is_restored_is_committed(before: &State, after: &State) -> Result<(
 }
 
 /// No node exceeds its limit of concurrent migrations. A migration group counts as one.
-fn no_node_is_in_too_many_moves(state: &State) -> Result<(), TestCaseError> {
+fn migration_limits_hold(state: &State) -> Result<(), TestCaseError> {
     let mut moves: BTreeMap<&NodeName, BTreeSet<String>> = BTreeMap::new();
-    for m in state.migrations().values().filter(|m| m.is_under_way()) {
+    for m in state.migrations().values().filter(|m| m.is_in_progress()) {
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         for node in [&m.source, &m.target] {
             moves.entry(node).or_default().insert(name.clone());
         }
     }
-    let most = Config::default().moves_per_node as usize;
+    let most = PlannerConfig::default().migrations_per_node as usize;
     for (node, moves) in moves {
         prop_assert!(moves.len() <= most, "{} exceeds its migration limit: {:?}", node, moves);
     }
@@ -237,34 +254,44 @@ fn no_node_is_in_too_many_moves(state: &State) -> Result<(), TestCaseError> {
 
 /// Queued migrations aren't sent to any node. A group member may be frozen only once all members have
 /// converged or been forced.
-fn nobody_freezes_alone(state: &State) -> Result<(), TestCaseError> {
+fn groups_freeze_together(state: &State) -> Result<(), TestCaseError> {
     for name in state.nodes().keys() {
         for (id, part) in assignment(state, name).migrations {
             let Some(migration) = state.migration(id) else { continue };
-            prop_assert!(migration.phase > MigrationPhase::Requested, "{} was sent to a node while still queued", id);
+            prop_assert!(
+                migration.phase > MigrationPhase::Requested,
+                "{} was sent to a node while still queued",
+                id
+            );
             let Some(group) = migration.group else {
-                prop_assert!(part.freeze != Freeze::Wait, "{} waits to freeze but has no group", id);
+                prop_assert!(part.freeze != FreezeTrigger::Wait, "{} waits to freeze but has no group", id);
                 continue;
             };
             let ready = state.group(group).all(|m| m.phase >= MigrationPhase::Converged || m.forced);
-            prop_assert_eq!(part.freeze == Freeze::Now, ready, "{} has the wrong freeze trigger {:?}", id, part.freeze);
+            prop_assert_eq!(
+                part.freeze == FreezeTrigger::Now,
+                ready,
+                "{} has the wrong freeze trigger {:?}",
+                id,
+                part.freeze
+            );
         }
     }
     Ok(())
 }
 
-fn at_most_one_node_is_told_to_run(state: &State) -> Result<(), TestCaseError> {
-    let mut told = BTreeSet::new();
+fn tasks_are_assigned_once(state: &State) -> Result<(), TestCaseError> {
+    let mut assigned = BTreeSet::new();
     for name in state.nodes().keys() {
         for task in assignment(state, name).tasks.into_keys() {
-            prop_assert!(told.insert(task.clone()), "{} is assigned twice", task);
+            prop_assert!(assigned.insert(task.clone()), "{} is assigned twice", task);
         }
     }
     Ok(())
 }
 
 /// A checkpoint is taken only of a task that its node may run and that isn't migrating.
-fn only_what_runs_is_being_kept(state: &State) -> Result<(), TestCaseError> {
+fn checkpoints_need_running_task(state: &State) -> Result<(), TestCaseError> {
     let mut seen = BTreeSet::new();
     for checkpoint in state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking) {
         let (name, id) = (&checkpoint.name, &checkpoint.subject.task);
@@ -272,19 +299,19 @@ fn only_what_runs_is_being_kept(state: &State) -> Result<(), TestCaseError> {
         let runs = state.task(id).is_some_and(|task| {
             task.node.as_ref() == Some(&checkpoint.node)
                 && task.epoch == checkpoint.epoch
-                && task.desired == Desired::Run
+                && task.desired == DesiredState::Run
                 && task.migration.is_none()
         });
         prop_assert!(runs, "{} is in progress but its task doesn't run on that node", name);
         let ready = state.node(&checkpoint.node).is_some_and(|node| node.liveness == Liveness::Ready);
         prop_assert!(ready, "{} is in progress on a lost node", name);
-        let told = assignment(state, &checkpoint.node).checkpoints.contains_key(name);
-        prop_assert!(told, "no node is assigned to take {}", name);
+        let assigned = assignment(state, &checkpoint.node).checkpoints.contains_key(name);
+        prop_assert!(assigned, "no node is assigned to take {}", name);
     }
     for task in state.tasks().values() {
         let both = task.restore.is_some() && task.suspended.is_some();
         prop_assert!(!both, "{} is both being restored and suspended", task.id);
-        let waits = task.suspended.is_none() || task.desired == Desired::Stop;
+        let waits = task.suspended.is_none() || task.desired == DesiredState::Stop;
         prop_assert!(waits, "{} is suspended but set to run", task.id);
     }
     Ok(())
@@ -292,7 +319,7 @@ fn only_what_runs_is_being_kept(state: &State) -> Result<(), TestCaseError> {
 
 /// A task keeps the image that it was started with, even if the image's tag changes, and that image isn't
 /// deleted.
-fn files_stay_the_same(before: &State, after: &State) -> Result<(), TestCaseError> {
+fn task_images_stay_pinned(before: &State, after: &State) -> Result<(), TestCaseError> {
     let image = |state: &State, task: &Task| {
         state.template(&task.id.workload, task.revision).map(|template| template.container().image.clone())
     };
@@ -315,7 +342,7 @@ fn files_stay_the_same(before: &State, after: &State) -> Result<(), TestCaseErro
 
 /// Every checkpoint that isn't deleted has its whole base chain, and no node is told to drop a checkpoint's
 /// last file.
-fn what_is_needed_stays(before: &State, state: &State) -> Result<(), TestCaseError> {
+fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), TestCaseError> {
     let mut needed: BTreeSet<&CheckpointName> = BTreeSet::new();
     for checkpoint in state.checkpoints().values().filter(|c| !c.deleted) {
         let mut next = Some(checkpoint);
@@ -335,7 +362,11 @@ fn what_is_needed_stays(before: &State, state: &State) -> Result<(), TestCaseErr
     for checkpoint in state.checkpoints().values() {
         let (name, old) = (&checkpoint.name, before.checkpoint(&checkpoint.name));
         prop_assert!(old.is_none_or(|old| old.phase <= checkpoint.phase), "the phase of {} regressed", name);
-        prop_assert!(!checkpoint.deleted || needed.contains(&checkpoint.name), "{} is deleted and unused but still stored", name);
+        prop_assert!(
+            !checkpoint.deleted || needed.contains(&checkpoint.name),
+            "{} is deleted and unused but still stored",
+            name
+        );
         if checkpoint.phase != CheckpointPhase::Ready || checkpoint.holders.is_empty() {
             continue;
         }

@@ -5,21 +5,21 @@
 mod invariants;
 
 use dray_model::assignment::{
-    CheckpointNews, CheckpointReport, Duty, ImageReport, MigrationReport, TaskReport,
+    CheckpointAction, CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, TaskReport,
 };
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin};
+use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::migration::{Engine, Figures, Milestone, Side};
-use dray_model::node::{About, Capabilities};
-use dray_model::resources::Amounts;
+use dray_model::migration::{MigrationStats, Milestone, Side, TrackingEngine};
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, OnTimeout, WorkloadSpec};
-use dray_model::{Desired, TaskPhase};
+use dray_model::{DesiredState, TaskPhase};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
-use scheduler_core::apply::is_known;
-use scheduler_core::balance::{Trigger, balance};
+use scheduler_core::apply::is_redundant;
+use scheduler_core::balance::{RebalanceTrigger, balance};
 use scheduler_core::codec::{decode_state, encode_state};
-use scheduler_core::plan::Config;
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -35,7 +35,7 @@ enum Input {
     Lose {
         node: u8,
     },
-    Forget {
+    DeleteNode {
         node: u8,
         force: bool,
     },
@@ -68,12 +68,12 @@ enum Input {
         force: bool,
     },
     Rebalance {
-        moves_max: u32,
+        max_migrations: u32,
     },
     Abort {
         pick: u8,
     },
-    Tell {
+    ReportTask {
         node: u8,
         pick: u8,
         phase: TaskPhase,
@@ -103,33 +103,33 @@ enum Input {
         pick: u8,
         as_workload: Option<u8>,
     },
-    Uncheckpoint {
+    DeleteCheckpoint {
         pick: u8,
     },
-    News {
+    ReportCheckpoint {
         pick: u8,
         node: u8,
-        news: CheckpointNews,
+        event: CheckpointEvent,
     },
     Import {
         node: u8,
         digest: u8,
     },
-    Unimport {
+    DeleteImage {
         pick: u8,
     },
     /// A node carries out its checkpoint and image assignments.
-    Keep {
+    SyncFiles {
         node: u8,
     },
     /// The cluster upgrades to the next cluster version, if it can.
-    Raise,
+    RaiseVersion,
     /// The leader chooses witness nodes, or finalizes its last choice.
-    Council {
+    Witnesses {
         settle: bool,
     },
     Plan,
-    Obey {
+    SyncTasks {
         node: u8,
     },
     Wait {
@@ -160,19 +160,19 @@ fn input() -> impl Strategy<Value = Input> {
         Just(Milestone::Failed { failure: "it failed".into() }),
     ];
     let file = || CheckpointFile { digest: "sha256:a".into(), size_bytes: 1, at_ms: 1 };
-    let news = prop_oneof![
-        2 => Just(CheckpointNews::Taken { file: file(), figures: CheckpointFigures::default() }),
-        1 => Just(CheckpointNews::Failed { failure: "it failed".into() }),
-        1 => Just(CheckpointNews::Held { digest: "sha256:a".into() }),
-        1 => Just(CheckpointNews::Held { digest: "sha256:b".into() }),
-        1 => Just(CheckpointNews::Dropped),
+    let event = prop_oneof![
+        2 => Just(CheckpointEvent::Taken { file: file(), stats: CheckpointStats::default() }),
+        1 => Just(CheckpointEvent::Failed { failure: "it failed".into() }),
+        1 => Just(CheckpointEvent::Held { digest: "sha256:a".into() }),
+        1 => Just(CheckpointEvent::Held { digest: "sha256:b".into() }),
+        1 => Just(CheckpointEvent::Dropped),
     ];
     let side = prop_oneof![Just(Side::Source), Just(Side::Target)];
     let apply = (workload.clone(), 0..4u32, 100..600u64, any::<bool>(), any::<bool>());
     prop_oneof![
         2 => (node.clone(), 0..2u8).prop_map(|(node, boot)| Input::Register { node, boot }),
         2 => node.clone().prop_map(|node| Input::Lose { node }),
-        1 => (node.clone(), any::<bool>()).prop_map(|(node, force)| Input::Forget { node, force }),
+        1 => (node.clone(), any::<bool>()).prop_map(|(node, force)| Input::DeleteNode { node, force }),
         2 => apply.prop_map(|(workload, replicas, memory_mib, never, wait)| {
             Input::Apply { workload, replicas, memory_mib, never, wait }
         }),
@@ -184,10 +184,10 @@ fn input() -> impl Strategy<Value = Input> {
             .prop_map(|(workload, slot, target, group, force)| {
                 Input::Migrate { workload, slot, target, group, force }
             }),
-        1 => (1..4u32).prop_map(|moves_max| Input::Rebalance { moves_max }),
+        1 => (1..4u32).prop_map(|max_migrations| Input::Rebalance { max_migrations }),
         1 => any::<u8>().prop_map(|pick| Input::Abort { pick }),
         2 => (node.clone(), any::<u8>(), phase, any::<bool>())
-            .prop_map(|(node, pick, phase, old)| Input::Tell { node, pick, phase, old }),
+            .prop_map(|(node, pick, phase, old)| Input::ReportTask { node, pick, phase, old }),
         6 => (any::<u8>(), side, milestone)
             .prop_map(|(pick, side, milestone)| Input::Milestone { pick, side, milestone }),
         1 => (workload.clone(), slot.clone()).prop_map(|(workload, slot)| Input::Stop { workload, slot }),
@@ -197,15 +197,15 @@ fn input() -> impl Strategy<Value = Input> {
             .prop_map(|(workload, slot, stop, base)| Input::Checkpoint { workload, slot, stop, base }),
         2 => (any::<u8>(), proptest::option::of(0..5u8))
             .prop_map(|(pick, as_workload)| Input::Restore { pick, as_workload }),
-        1 => any::<u8>().prop_map(|pick| Input::Uncheckpoint { pick }),
-        2 => (any::<u8>(), node.clone(), news).prop_map(|(pick, node, news)| Input::News { pick, node, news }),
+        1 => any::<u8>().prop_map(|pick| Input::DeleteCheckpoint { pick }),
+        2 => (any::<u8>(), node.clone(), event).prop_map(|(pick, node, event)| Input::ReportCheckpoint { pick, node, event }),
         1 => (node.clone(), 0..3u8).prop_map(|(node, digest)| Input::Import { node, digest }),
-        1 => any::<u8>().prop_map(|pick| Input::Unimport { pick }),
-        5 => node.clone().prop_map(|node| Input::Keep { node }),
+        1 => any::<u8>().prop_map(|pick| Input::DeleteImage { pick }),
+        5 => node.clone().prop_map(|node| Input::SyncFiles { node }),
         6 => Just(Input::Plan),
-        2 => Just(Input::Raise),
-        2 => any::<bool>().prop_map(|settle| Input::Council { settle }),
-        5 => node.prop_map(|node| Input::Obey { node }),
+        2 => Just(Input::RaiseVersion),
+        2 => any::<bool>().prop_map(|settle| Input::Witnesses { settle }),
+        5 => node.prop_map(|node| Input::SyncTasks { node }),
         1 => (1..30u64).prop_map(|seconds| Input::Wait { seconds }),
     ]
 }
@@ -218,16 +218,21 @@ fn workload(number: u8) -> WorkloadName {
     format!("w{number}").parse().unwrap()
 }
 
-fn about(number: u8, boot: u8) -> About {
-    About {
+fn node_info(number: u8, boot: u8) -> NodeInfo {
+    NodeInfo {
         boot_id: format!("boot-{boot}"),
         labels: Labels::new(),
-        capacity: Amounts { cpu_millis: 4000, memory_bytes: 1 << 30, pids: 1000, disk_bytes: 40 << 30 },
+        capacity: ResourceAmounts {
+            cpu_millis: 4000,
+            memory_bytes: 1 << 30,
+            pids: 1000,
+            disk_bytes: 40 << 30,
+        },
         peer_address: SocketAddr::from(([10, 77, 0, number], 7002)),
         underlay_ip: Ipv4Addr::new(10, 77, 0, number),
         capabilities: Capabilities {
             criu: "4.2.1".into(),
-            engines: BTreeSet::from([Engine::WriteProtect]),
+            engines: BTreeSet::from([TrackingEngine::WriteProtect]),
             ..Capabilities::default()
         },
     }
@@ -255,7 +260,7 @@ fn spec(workload: u8, replicas: u32, memory_mib: u64, never: bool, wait: bool) -
         "checkpoint": if replicas == 2 { serde_json::json!({"interval": "10s", "keep": 2}) } else { serde_json::Value::Null },
     }))
     .unwrap();
-    spec.completed()
+    spec.with_defaults()
 }
 
 fn import(number: u8, digest: u8) -> Op {
@@ -263,7 +268,7 @@ fn import(number: u8, digest: u8) -> Op {
     Op::ImportImage { node: node(number), reference: "redis:7".into(), digest, size_bytes: 1 }
 }
 
-fn said(
+fn report_op(
     node: &NodeName,
     session: u64,
     tasks: Vec<TaskReport>,
@@ -271,7 +276,7 @@ fn said(
     checkpoints: Vec<CheckpointReport>,
 ) -> Op {
     let (images, all_checkpoints) = (vec![], false);
-    let (discarded_volumes, copies) = (vec![], vec![]);
+    let (discarded_volumes, replicas) = (vec![], vec![]);
     Op::Report {
         node: node.clone(),
         session,
@@ -281,7 +286,7 @@ fn said(
         checkpoints,
         all_checkpoints,
         discarded_volumes,
-        copies,
+        replicas,
         disk_pressure: None,
     }
 }
@@ -305,7 +310,7 @@ impl World {
         // Initial state: three nodes running two tasks.
         let nodes = (0..3).map(|node| Input::Register { node, boot: 0 });
         let spec = Input::Apply { workload: 0, replicas: 2, memory_mib: 200, never: false, wait: false };
-        let obey = (0..3).map(|node| Input::Obey { node });
+        let obey = (0..3).map(|node| Input::SyncTasks { node });
         nodes.for_each(|input| world.run(&input).unwrap());
         world.apply(import(0, 0)).unwrap().unwrap();
         for input in [spec, Input::Plan, Input::Plan].into_iter().chain(obey) {
@@ -321,7 +326,7 @@ impl World {
         let before = self.state.clone();
         let index = before.applied() + 1;
         let outcome = apply(&mut self.state, index, &command);
-        if is_known(&before, &command.op) {
+        if is_redundant(&before, &command.op) {
             prop_assert!(outcome.changes.is_empty(), "a redundant command changed {:?}", outcome.changes);
         }
         // The second replica applies the entry after an encode/decode round trip.
@@ -335,8 +340,8 @@ impl World {
             prop_assert_eq!(before.migrations(), self.state.migrations(), "a refusal changed migrations");
             prop_assert_eq!(before.checkpoints(), self.state.checkpoints(), "a refusal changed checkpoints");
         }
-        invariants::hold(&before, &self.state)?;
-        invariants::only_the_concerned_have_news(&before, &self.state, &outcome.concerned)?;
+        invariants::check_all(&before, &self.state)?;
+        invariants::only_affected_assignments_change(&before, &self.state, &outcome.affected)?;
         self.epochs_only_grow(&before)?;
         Ok(outcome.result)
     }
@@ -356,7 +361,11 @@ impl World {
             *highest = task.epoch;
             let committed = task.migration.is_some();
             let offered = self.offered.get(&task.id).copied().unwrap_or_default();
-            prop_assert!(committed || task.epoch > offered, "{} was assigned an epoch reserved by a migration", task.id);
+            prop_assert!(
+                committed || task.epoch > offered,
+                "{} was assigned an epoch reserved by a migration",
+                task.id
+            );
         }
         for migration in self.state.migrations().values() {
             let offered = self.offered.entry(migration.task.clone()).or_default();
@@ -368,9 +377,11 @@ impl World {
     fn run(&mut self, input: &Input) -> Result<(), TestCaseError> {
         match input {
             Input::Plan => self.plan(),
-            Input::Obey { node: number } => self.obey(&node(*number)),
-            Input::Keep { node: number } => self.keep(&node(*number)),
-            Input::Raise => self.apply(Op::RaiseLevel { to: self.state.level().next() }).map(drop),
+            Input::SyncTasks { node: number } => self.sync_tasks(&node(*number)),
+            Input::SyncFiles { node: number } => self.sync_files(&node(*number)),
+            Input::RaiseVersion => {
+                self.apply(Op::RaiseClusterVersion { to: self.state.cluster_version().next() }).map(drop)
+            }
             Input::Wait { seconds } => {
                 self.now_ms += seconds * 1000;
                 Ok(())
@@ -384,8 +395,8 @@ impl World {
 
     /// Plans and applies the steps immediately, checking that every step is accepted.
     fn plan(&mut self) -> Result<(), TestCaseError> {
-        let plan = plan(&self.state, self.now_ms, &Config::default());
-        prop_assert_eq!(&plan, &scheduler_core::plan(&self.other, self.now_ms, &Config::default()));
+        let plan = plan(&self.state, self.now_ms, &PlannerConfig::default());
+        prop_assert_eq!(&plan, &scheduler_core::plan(&self.other, self.now_ms, &PlannerConfig::default()));
         for step in plan.steps {
             let refusal = self.apply(step.op.clone())?.err();
             prop_assert_eq!(refusal, None, "planned step {:?} was rejected", step);
@@ -393,56 +404,57 @@ impl World {
         Ok(())
     }
 
-    fn council(&self, settle: bool) -> Op {
+    fn witness_op(&self, settle: bool) -> Op {
         if settle {
-            return Op::SettleCouncil { since: self.state.councils().since() };
+            return Op::PruneWitnessSets { since: self.state.witnesses().since() };
         }
         let idle = |name: &&NodeName| self.state.tasks_on(name).count() < 2;
-        Op::ChooseCouncil { members: self.state.nodes().keys().filter(idle).cloned().collect() }
+        Op::ChooseWitnesses { members: self.state.nodes().keys().filter(idle).cloned().collect() }
     }
 
-    fn obey(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
+    fn sync_tasks(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
         let Some(session) = self.state.session(name) else { return Ok(()) };
         let tasks = assignment(&self.state, name).tasks.into_values().map(|task| {
-            let phase = if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+            let phase =
+                if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
             TaskReport::new(task.task, task.epoch, phase, self.now_ms)
         });
         let tasks = tasks.collect();
-        self.apply(said(name, session, tasks, vec![], vec![])).map(drop)
+        self.apply(report_op(name, session, tasks, vec![], vec![])).map(drop)
     }
 
     /// Reports that a node has taken or stored all its assigned checkpoints and images, and dropped all
     /// others.
-    fn keep(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
+    fn sync_files(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
         let Some(session) = self.state.session(name) else { return Ok(()) };
         let assigned = assignment(&self.state, name).checkpoints;
         let gone = self.state.checkpoints().values().filter(|c| !assigned.contains_key(&c.name));
         let dropped = gone
             .filter(|c| c.holders.contains(name))
-            .map(|c| CheckpointReport { checkpoint: c.name.clone(), news: CheckpointNews::Dropped });
+            .map(|c| CheckpointReport { checkpoint: c.name.clone(), event: CheckpointEvent::Dropped });
         let mut reports: Vec<_> = dropped.collect();
         let done = assigned.into_values().map(|c| {
-            let news = match c.duty {
-                Duty::Take { .. } => CheckpointNews::Taken {
+            let event = match c.action {
+                CheckpointAction::Take { .. } => CheckpointEvent::Taken {
                     file: CheckpointFile { digest: "sha256:a".into(), size_bytes: 1, at_ms: self.now_ms },
-                    figures: CheckpointFigures::default(),
+                    stats: CheckpointStats::default(),
                 },
-                Duty::Keep { file } => CheckpointNews::Held { digest: file.digest },
+                CheckpointAction::Keep { file } => CheckpointEvent::Held { digest: file.digest },
             };
-            CheckpointReport { checkpoint: c.checkpoint, news }
+            CheckpointReport { checkpoint: c.checkpoint, event }
         });
         reports.extend(done);
-        self.apply(said(name, session, vec![], vec![], reports))?.ok();
+        self.apply(report_op(name, session, vec![], vec![], reports))?.ok();
         let images = assignment(&self.state, name).images.into_values();
         let images = images.map(|image| ImageReport {
             reference: image.reference,
             digest: image.digest,
             size_bytes: 1,
-            removed: image.surplus,
+            removed: image.unused,
         });
-        let mut op = said(name, session, vec![], vec![], vec![]);
-        if let Op::Report { images: said, .. } = &mut op {
-            said.extend(images);
+        let mut op = report_op(name, session, vec![], vec![], vec![]);
+        if let Op::Report { images: message, .. } = &mut op {
+            message.extend(images);
         }
         self.apply(op).map(drop)
     }
@@ -451,12 +463,12 @@ impl World {
         let task = |number: &u8, slot: &u32| TaskId { workload: workload(*number), slot: *slot };
         Some(match input {
             Input::Register { node: n, boot } => {
-                Op::RegisterNode { name: node(*n), about: Box::new(about(*n, *boot)) }
+                Op::RegisterNode { name: node(*n), info: Box::new(node_info(*n, *boot)) }
             }
             Input::Lose { node: n } => {
-                Op::LoseNode { node: node(*n), session: self.state.session(&node(*n)).unwrap_or(0) }
+                Op::MarkNodeLost { node: node(*n), session: self.state.session(&node(*n)).unwrap_or(0) }
             }
-            Input::Forget { node: n, force } => Op::DeleteNode { node: node(*n), force: *force },
+            Input::DeleteNode { node: n, force } => Op::DeleteNode { node: node(*n), force: *force },
             Input::Apply { workload: w, replicas, memory_mib, never, wait } => Op::ApplyWorkload {
                 name: workload(*w),
                 labels: Labels::new(),
@@ -472,7 +484,7 @@ impl World {
             Input::Cordon { node: n, drain: true } => Op::Drain { node: node(*n) },
             Input::Cordon { node: n, drain: false } => Op::Cordon { node: node(*n) },
             Input::Uncordon { node: n } => Op::Uncordon { node: node(*n) },
-            Input::Rebalance { moves_max } => self.rebalance(*moves_max),
+            Input::Rebalance { max_migrations } => self.rebalance(*max_migrations),
             Input::Migrate { workload: w, slot, target, group, force } => Op::CreateMigration {
                 tasks: (*slot..slot + group).map(|slot| task(w, &slot)).collect(),
                 target: target.map(node),
@@ -487,32 +499,38 @@ impl World {
             Input::Abort { pick } => Op::AbortMigration { id: self.pick(*pick)?, failure: "user".into() },
             Input::Stop { workload: w, slot } => Op::StopTask { task: task(w, slot) },
             Input::Place { workload: w, slot, node: n } => Op::Place { task: task(w, slot), node: node(*n) },
-            Input::Tell { node: n, pick, phase, old } => self.tell(&node(*n), *pick, *phase, *old)?,
+            Input::ReportTask { node: n, pick, phase, old } => {
+                self.task_report(&node(*n), *pick, *phase, *old)?
+            }
             Input::Milestone { pick, side, milestone } => self.milestone(*pick, *side, milestone)?,
             Input::Checkpoint { workload: w, slot, stop, base } => Op::CreateCheckpoint {
                 task: task(w, slot),
                 name: None,
                 leave_running: !stop,
                 base: base.and_then(|pick| self.checkpoint(pick)),
-                origin: Origin::User,
+                origin: CheckpointOrigin::User,
             },
             Input::Restore { pick, as_workload } => Op::RestoreCheckpoint {
                 name: self.checkpoint(*pick)?,
                 as_workload: as_workload.map(workload),
             },
-            Input::Uncheckpoint { pick } => Op::DeleteCheckpoint { name: self.checkpoint(*pick)? },
-            Input::News { pick, node: n, news } => {
-                let report = CheckpointReport { checkpoint: self.checkpoint(*pick)?, news: news.clone() };
-                said(&node(*n), self.state.session(&node(*n))?, vec![], vec![], vec![report])
+            Input::DeleteCheckpoint { pick } => Op::DeleteCheckpoint { name: self.checkpoint(*pick)? },
+            Input::ReportCheckpoint { pick, node: n, event } => {
+                let report = CheckpointReport { checkpoint: self.checkpoint(*pick)?, event: event.clone() };
+                report_op(&node(*n), self.state.session(&node(*n))?, vec![], vec![], vec![report])
             }
-            Input::Council { settle } => self.council(*settle),
+            Input::Witnesses { settle } => self.witness_op(*settle),
             Input::Import { node: n, digest } => import(*n, *digest),
-            Input::Unimport { pick } => {
+            Input::DeleteImage { pick } => {
                 let references: Vec<&String> = self.state.images().keys().collect();
                 let reference = references.get(usize::from(*pick) % references.len().max(1))?;
                 Op::DeleteImage { reference: (*reference).clone() }
             }
-            Input::Raise | Input::Plan | Input::Obey { .. } | Input::Keep { .. } | Input::Wait { .. } => {
+            Input::RaiseVersion
+            | Input::Plan
+            | Input::SyncTasks { .. }
+            | Input::SyncFiles { .. }
+            | Input::Wait { .. } => {
                 return None;
             }
         })
@@ -531,8 +549,8 @@ impl World {
     }
 
     /// Returns the command that the API proposes for `clusterctl rebalance`.
-    fn rebalance(&self, moves_max: u32) -> Op {
-        let trigger = Trigger::User(moves_max);
+    fn rebalance(&self, max_migrations: u32) -> Op {
+        let trigger = RebalanceTrigger::User(max_migrations);
         let chosen = balance(&self.state, &Default::default(), self.now_ms, trigger).migrations;
         Op::Rebalance { trigger, chosen }
     }
@@ -550,21 +568,21 @@ impl World {
             (Side::Source, Milestone::Cleaned),
         ] {
             let name = if side == Side::Source { &migration.source } else { &migration.target };
-            let report = MigrationReport { migration: id, side, milestone, figures: Figures::default() };
+            let report = MigrationReport { migration: id, side, milestone, stats: MigrationStats::default() };
             let session = self.state.session(name).unwrap();
-            self.apply(said(name, session, vec![], vec![report], vec![]))?.unwrap();
+            self.apply(report_op(name, session, vec![], vec![report], vec![]))?.unwrap();
         }
         Ok(())
     }
 
     /// Builds a report from any node about any task, which may be false.
-    fn tell(&self, name: &NodeName, pick: u8, phase: TaskPhase, old: bool) -> Option<Op> {
+    fn task_report(&self, name: &NodeName, pick: u8, phase: TaskPhase, old: bool) -> Option<Op> {
         let tasks: Vec<_> = self.state.tasks().values().collect();
         let task = tasks.get(usize::from(pick) % tasks.len().max(1))?;
         let epoch = Epoch(task.epoch.0.saturating_sub(u64::from(old)));
         let report = TaskReport::new(task.id.clone(), epoch, phase, self.now_ms);
         let session = self.state.session(name)?;
-        Some(said(name, session, vec![report], vec![], vec![]))
+        Some(report_op(name, session, vec![report], vec![], vec![]))
     }
 
     fn milestone(&self, pick: u8, side: Side, milestone: &Milestone) -> Option<Op> {
@@ -574,10 +592,10 @@ impl World {
             migration: migration.id,
             side,
             milestone: milestone.clone(),
-            figures: Figures::default(),
+            stats: MigrationStats::default(),
         };
         let session = self.state.session(name)?;
-        Some(said(name, session, vec![], vec![report], vec![]))
+        Some(report_op(name, session, vec![], vec![report], vec![]))
     }
 }
 
@@ -589,7 +607,7 @@ proptest! {
     })]
 
     #[test]
-    fn whatever_happens_the_state_is_sound(inputs in proptest::collection::vec(input(), 1..120)) {
+    fn random_commands_keep_invariants(inputs in proptest::collection::vec(input(), 1..120)) {
         let mut world = World::new();
         for (step, input) in inputs.iter().enumerate() {
             world.run(input)?;
@@ -605,19 +623,19 @@ proptest! {
     }
 
     #[test]
-    fn the_planner_comes_to_an_end(inputs in proptest::collection::vec(input(), 1..60)) {
+    fn planner_converges(inputs in proptest::collection::vec(input(), 1..60)) {
         let mut world = World::new();
         for input in &inputs {
             world.run(input)?;
         }
         let quiet = (0..50).any(|_| {
-            let idle = plan(&world.state, world.now_ms, &Config::default()).is_empty();
+            let idle = plan(&world.state, world.now_ms, &PlannerConfig::default()).is_empty();
             idle || world.plan().is_err()
         });
         prop_assert!(quiet, "the planner doesn't converge");
     }
     #[test]
-    fn balancing_comes_to_an_end(inputs in proptest::collection::vec(input(), 1..60)) {
+    fn balancer_converges(inputs in proptest::collection::vec(input(), 1..60)) {
         let mut world = World::new();
         for input in &inputs {
             world.run(input)?;

@@ -4,20 +4,20 @@ mod balancing;
 
 use crate::{secrets, show};
 use dray_model::assignment::{
-    CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, ReplicationOutcome,
-    TaskAssignment, TaskReport, VolumeDuty,
+    CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport, ReplicationOutcome,
+    TaskAssignment, TaskReport, VolumeAction,
 };
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin};
+use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::NodeName;
-use dray_model::migration::{Engine, Figures, Milestone, Side};
-use dray_model::node::{About, Capabilities};
-use dray_model::resources::Amounts;
+use dray_model::migration::{MigrationStats, Milestone, Side, TrackingEngine};
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::Exit;
-use dray_model::{CpuFeatures, CpuMillis, Desired, MemoryBytes, TaskPhase};
-use scheduler_core::apply::apply_nothing;
-use scheduler_core::place::{Room, choose, plan_drain};
-use scheduler_core::plan::Config;
+use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
+use scheduler_core::apply::apply_noop;
+use scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -26,34 +26,37 @@ pub(crate) struct Bench {
     state: State,
     now_ms: u64,
     nodes: u8,
-    config: Config,
+    config: PlannerConfig,
     /// The user to whom the next command is attributed.
     user: Option<String>,
-    measured: balancing::Measured,
+    measured: balancing::SimulatedLoad,
 }
 
 /// A parsed script command: positional arguments and `key=value` options.
-pub(crate) struct Words<'a> {
-    plain: Vec<&'a str>,
-    keyed: Vec<(&'a str, &'a str)>,
+pub(crate) struct ScriptArgs<'a> {
+    positional: Vec<&'a str>,
+    options: Vec<(&'a str, &'a str)>,
 }
 
-impl<'a> Words<'a> {
-    fn of(line: &'a str) -> Words<'a> {
-        let (keyed, plain) = line.split(' ').partition::<Vec<_>, _>(|word| word.contains('='));
-        Words { plain, keyed: keyed.into_iter().filter_map(|word| word.split_once('=')).collect() }
+impl<'a> ScriptArgs<'a> {
+    fn parse(line: &'a str) -> ScriptArgs<'a> {
+        let (keyed, positional) = line.split(' ').partition::<Vec<_>, _>(|word| word.contains('='));
+        ScriptArgs {
+            positional,
+            options: keyed.into_iter().filter_map(|word| word.split_once('=')).collect(),
+        }
     }
 
     pub(crate) fn at(&self, index: usize) -> &'a str {
-        self.plain.get(index).unwrap_or_else(|| panic!("missing argument in {:?}", self.plain))
+        self.positional.get(index).unwrap_or_else(|| panic!("missing argument in {:?}", self.positional))
     }
 
     fn rest(&self, from: usize) -> String {
-        self.plain.get(from..).unwrap_or_default().join(" ")
+        self.positional.get(from..).unwrap_or_default().join(" ")
     }
 
     pub(crate) fn key(&self, name: &str) -> Option<&'a str> {
-        self.keyed.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
+        self.options.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
     }
 
     fn labels(&self, name: &str) -> Labels {
@@ -66,12 +69,12 @@ impl Bench {
     pub(crate) fn new() -> Bench {
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         // The log indexes and timestamps in the scripts count from here.
-        apply_nothing(&mut state, 3);
+        apply_noop(&mut state, 3);
         Bench {
             state,
             now_ms: 1_000_003,
             nodes: 0,
-            config: Config::default(),
+            config: PlannerConfig::default(),
             user: None,
             measured: Default::default(),
         }
@@ -110,9 +113,9 @@ impl Bench {
     /// wait SECONDS, moves-per-link N, silent NODE...
     /// ```
     pub(crate) fn run(&mut self, command: &str) -> Vec<String> {
-        let words = Words::of(command);
-        self.user = words.key("by").map(Into::into);
-        match words.at(0) {
+        let args = ScriptArgs::parse(command);
+        self.user = args.key("by").map(Into::into);
+        match args.at(0) {
             "plan" => self.plan(),
             "step" => self.step(),
             "settle" => self.settle(),
@@ -121,34 +124,34 @@ impl Bench {
             "checkpoints" => self.state.checkpoints().values().map(show::checkpoint).collect(),
             "volumes" => self.state.volumes().records().values().map(show::volume).collect(),
             "services" => self.state.workloads().values().map(show::service).collect(),
-            "secret" | "unsecret" => show::result(&self.apply(None, secrets::op(&words))),
+            "secret" | "unsecret" => show::result(&self.apply(None, secrets::op(&args))),
             "pins" => secrets::pins(&self.state),
             "fetches" => {
-                vec![self.state.may_fetch(&name(words.at(1)), &secrets::source(words.at(2))).to_string()]
+                vec![self.state.may_fetch(&name(args.at(1)), &secrets::source(args.at(2))).to_string()]
             }
-            "events" => self.events(words.at(1)),
-            "revisions" => show::revisions(self.state.workload(&words.at(1).parse().unwrap()).unwrap()),
-            "assigned" => show::assignment(&assignment(&self.state, &name(words.at(1)))),
+            "events" => self.events(args.at(1)),
+            "revisions" => show::revisions(self.state.workload(&args.at(1).parse().unwrap()).unwrap()),
+            "assigned" => show::assignment(&assignment(&self.state, &name(args.at(1)))),
             "wait" => {
-                self.now_ms += words.at(1).parse::<u64>().unwrap() * 1000;
+                self.now_ms += args.at(1).parse::<u64>().unwrap() * 1000;
                 vec![]
             }
             "moves-per-link" => {
-                self.config.moves_per_link = Some(words.at(1).parse().unwrap());
+                self.config.migrations_per_link = Some(args.at(1).parse().unwrap());
                 vec![]
             }
             "silent" => {
-                self.config.silent = words.plain[1..].iter().map(|node| name(node)).collect();
+                self.config.silent = args.positional[1..].iter().map(|node| name(node)).collect();
                 vec![]
             }
-            "drain" => self.drain(&name(words.at(1))),
+            "drain" => self.drain(&name(args.at(1))),
             "rebalance" | "balancer" | "taint" | "use" | "measure" | "round" | "finish" | "why" => {
-                self.balancing(&words)
+                self.balancing(&args)
             }
-            "run" => words.plain[1..].iter().flat_map(|node| self.obey(&name(node))).collect(),
+            "run" => args.positional[1..].iter().flat_map(|node| self.sync_node(&name(node))).collect(),
             _ => {
-                let op = self.op(&words);
-                show::result(&self.apply(words.key("id"), op))
+                let op = self.op(&args);
+                show::result(&self.apply(args.key("id"), op))
             }
         }
     }
@@ -161,153 +164,154 @@ impl Bench {
         apply(&mut self.state, index, &command).result
     }
 
-    fn op(&mut self, words: &Words<'_>) -> Op {
-        let etag = words.key("etag").map(Into::into);
-        match words.at(0) {
-            "node" => self.register(words),
+    fn op(&mut self, args: &ScriptArgs<'_>) -> Op {
+        let etag = args.key("etag").map(Into::into);
+        match args.at(0) {
+            "node" => self.register(args),
             "apply" => Op::ApplyWorkload {
-                name: words.at(1).parse().unwrap(),
-                labels: words.labels("labels"),
-                spec: Box::new(spec(words)),
+                name: args.at(1).parse().unwrap(),
+                labels: args.labels("labels"),
+                spec: Box::new(spec(args)),
                 etag,
             },
-            "manifest" => manifest(words),
+            "manifest" => manifest(args),
             "scale" => {
-                let replicas = words.at(2).parse().unwrap();
-                Op::ScaleWorkload { name: words.at(1).parse().unwrap(), replicas, etag }
+                let replicas = args.at(2).parse().unwrap();
+                Op::ScaleWorkload { name: args.at(1).parse().unwrap(), replicas, etag }
             }
-            "restart" => Op::RestartWorkload { name: words.at(1).parse().unwrap(), etag },
+            "restart" => Op::RestartWorkload { name: args.at(1).parse().unwrap(), etag },
             "delete" => Op::DeleteWorkload {
-                name: words.at(1).parse().unwrap(),
+                name: args.at(1).parse().unwrap(),
                 etag,
-                volumes: words.key("volumes").is_some(),
+                volumes: args.key("volumes").is_some(),
             },
-            "unvolume" => Op::DeleteVolume { id: words.at(1).parse().unwrap() },
-            "deposit" => self.deposit(words),
-            "attach" => {
-                Op::AttachVolume { id: words.at(1).parse().unwrap(), to: words.at(2).parse().unwrap() }
-            }
+            "unvolume" => Op::DeleteVolume { id: args.at(1).parse().unwrap() },
+            "deposit" => self.deposit(args),
+            "attach" => Op::AttachVolume { id: args.at(1).parse().unwrap(), to: args.at(2).parse().unwrap() },
             "undo" => Op::UndoWorkload {
-                name: words.at(1).parse().unwrap(),
-                to: words.plain.get(2).map(|number| number.parse().unwrap()),
+                name: args.at(1).parse().unwrap(),
+                to: args.positional.get(2).map(|number| number.parse().unwrap()),
                 etag,
             },
             "pause" | "resume" => {
-                Op::HoldUpdate { name: words.at(1).parse().unwrap(), paused: words.at(0) == "pause" }
+                Op::PauseUpdate { name: args.at(1).parse().unwrap(), paused: args.at(0) == "pause" }
             }
-            "pause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: true },
-            "unpause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: false },
-            "stop" => Op::StopTask { task: words.at(1).parse().unwrap() },
+            "pause-task" => Op::PauseTask { task: args.at(1).parse().unwrap(), paused: true },
+            "unpause-task" => Op::PauseTask { task: args.at(1).parse().unwrap(), paused: false },
+            "stop" => Op::StopTask { task: args.at(1).parse().unwrap() },
             "preempt" => Op::Preempt(scheduler_core::command::Preemption {
-                pending: words.at(1).parse().unwrap(),
-                node: name(words.at(2)),
-                victims: vec![words.at(3).parse().unwrap()],
+                pending: args.at(1).parse().unwrap(),
+                node: name(args.at(2)),
+                victims: vec![args.at(3).parse().unwrap()],
             }),
-            "cordon" => Op::Cordon { node: name(words.at(1)) },
-            "uncordon" => Op::Uncordon { node: name(words.at(1)) },
-            "forget" => Op::DeleteNode { node: name(words.at(1)), force: words.key("force").is_some() },
-            "lose" => self.lose(words),
-            "migrate" => self.migrate(words),
-            "reserve" => self.reserve(words),
-            "abort" => Op::AbortMigration { id: words.at(1).parse().unwrap(), failure: words.rest(2) },
+            "cordon" => Op::Cordon { node: name(args.at(1)) },
+            "uncordon" => Op::Uncordon { node: name(args.at(1)) },
+            "forget" => Op::DeleteNode { node: name(args.at(1)), force: args.key("force").is_some() },
+            "lose" => self.lose(args),
+            "migrate" => self.migrate(args),
+            "reserve" => self.reserve(args),
+            "abort" => Op::AbortMigration { id: args.at(1).parse().unwrap(), failure: args.rest(2) },
             "import" => Op::ImportImage {
-                node: name(words.at(1)),
-                reference: words.at(2).into(),
-                digest: words.at(3).into(),
+                node: name(args.at(1)),
+                reference: args.at(2).into(),
+                digest: args.at(3).into(),
                 size_bytes: 1,
             },
-            "unimport" => Op::DeleteImage { reference: words.at(1).into() },
+            "unimport" => Op::DeleteImage { reference: args.at(1).into() },
             "checkpoint" => Op::CreateCheckpoint {
-                task: words.at(1).parse().unwrap(),
-                name: words.plain.get(2).map(|name| name.parse().unwrap()),
-                leave_running: words.key("running") != Some("no"),
-                base: words.key("base").map(|name| name.parse().unwrap()),
-                origin: Origin::User,
+                task: args.at(1).parse().unwrap(),
+                name: args.positional.get(2).map(|name| name.parse().unwrap()),
+                leave_running: args.key("running") != Some("no"),
+                base: args.key("base").map(|name| name.parse().unwrap()),
+                origin: CheckpointOrigin::User,
             },
-            "uncheckpoint" => Op::DeleteCheckpoint { name: words.at(1).parse().unwrap() },
+            "uncheckpoint" => Op::DeleteCheckpoint { name: args.at(1).parse().unwrap() },
             "restore" => Op::RestoreCheckpoint {
-                name: words.at(1).parse().unwrap(),
-                as_workload: words.key("as").map(|name| name.parse().unwrap()),
+                name: args.at(1).parse().unwrap(),
+                as_workload: args.key("as").map(|name| name.parse().unwrap()),
             },
-            _ => self.rare_op(words),
+            _ => self.rare_op(args),
         }
     }
 
-    fn deposit(&self, words: &Words<'_>) -> Op {
+    fn deposit(&self, args: &ScriptArgs<'_>) -> Op {
         let volume = |name: &&str| {
             let id = name.parse().unwrap();
             let dir = dray_model::VolumeDir::new(&id, self.now_ms, dray_model::Epoch(0));
             scheduler_core::command::ImportedVolume { id, dir, size_bytes: 1 << 30 }
         };
-        Op::ImportVolume { node: name(words.at(1)), volumes: words.plain[2..].iter().map(volume).collect() }
+        Op::ImportVolume {
+            node: name(args.at(1)),
+            volumes: args.positional[2..].iter().map(volume).collect(),
+        }
     }
 
-    fn rare_op(&self, words: &Words<'_>) -> Op {
-        match words.at(0) {
-            "failover" => Op::ForceFailover { task: words.at(1).parse().unwrap() },
-            "relocate" => Op::MoveVolume { id: words.at(1).parse().unwrap(), node: name(words.at(2)) },
-            "bring" => self.bring(words),
+    fn rare_op(&self, args: &ScriptArgs<'_>) -> Op {
+        match args.at(0) {
+            "failover" => Op::ForceFailover { task: args.at(1).parse().unwrap() },
+            "relocate" => Op::MoveVolume { id: args.at(1).parse().unwrap(), node: name(args.at(2)) },
+            "bring" => self.bring(args),
             "enter" => Op::RecordEvent {
-                object: format!("task/{}", words.at(1)),
+                object: format!("task/{}", args.at(1)),
                 reason: "Exec".into(),
                 message: "sh".into(),
             },
             "hush" => {
-                let node = name(words.at(1));
-                Op::NoteSilence { session: self.state.session(&node).unwrap(), node, silent: true }
+                let node = name(args.at(1));
+                Op::RecordSilence { session: self.state.session(&node).unwrap(), node, silent: true }
             }
             "label" => {
-                let set = words.labels("set").into_iter().map(|(key, value)| (key, Some(value)));
-                let changes = set.chain(words.key("remove").map(|key| (key.into(), None))).collect();
-                Op::LabelNode { node: name(words.at(1)), changes }
+                let set = args.labels("set").into_iter().map(|(key, value)| (key, Some(value)));
+                let changes = set.chain(args.key("remove").map(|key| (key.into(), None))).collect();
+                Op::LabelNode { node: name(args.at(1)), changes }
             }
-            _ => self.report(words),
+            _ => self.report(args),
         }
     }
 
-    fn reserve(&self, words: &Words<'_>) -> Op {
-        let migration = self.state.migration(words.at(1).parse().unwrap()).unwrap();
+    fn reserve(&self, args: &ScriptArgs<'_>) -> Op {
+        let migration = self.state.migration(args.at(1).parse().unwrap()).unwrap();
         let nodes = [&migration.source, &migration.target];
         let limits = nodes.into_iter().map(|node| (node.clone(), 9)).collect();
-        let link_limit = words.key("link").map(|number| number.parse().unwrap());
+        let link_limit = args.key("link").map(|number| number.parse().unwrap());
         Op::ReserveMigration { id: migration.id, limits, link_limit }
     }
 
-    fn lose(&self, words: &Words<'_>) -> Op {
-        let node = name(words.at(1));
-        let session = words.key("session").map(|number| number.parse().unwrap());
+    fn lose(&self, args: &ScriptArgs<'_>) -> Op {
+        let node = name(args.at(1));
+        let session = args.key("session").map(|number| number.parse().unwrap());
         let session = session.or(self.state.session(&node)).unwrap_or(0);
-        Op::LoseNode { node, session }
+        Op::MarkNodeLost { node, session }
     }
 
-    fn bring(&self, words: &Words<'_>) -> Op {
-        let criu = words.key("criu").unwrap_or_default().into();
+    fn bring(&self, args: &ScriptArgs<'_>) -> Op {
+        let criu = args.key("criu").unwrap_or_default().into();
         Op::ImportCheckpoint {
-            node: name(words.at(1)),
-            name: words.at(2).parse().unwrap(),
-            subject: Box::new(self.state.checkpoint(&words.at(4).parse().unwrap()).unwrap().subject.clone()),
-            file: self.file(words.at(3)),
-            figures: CheckpointFigures::default(),
+            node: name(args.at(1)),
+            name: args.at(2).parse().unwrap(),
+            subject: Box::new(self.state.checkpoint(&args.at(4).parse().unwrap()).unwrap().subject.clone()),
+            file: self.file(args.at(3)),
+            stats: CheckpointStats::default(),
             needs: Box::new(Capabilities { criu, ..Capabilities::default() }),
         }
     }
 
     /// Builds a migration command, choosing the target nodes as the API does.
-    fn migrate(&self, words: &Words<'_>) -> Op {
-        let tasks = words.at(1).split(',').map(|task| task.parse().unwrap()).collect();
-        let (target, overrides) = (words.plain.get(2).map(|node| name(node)), overrides(words));
-        let chosen = target
-            .is_none()
-            .then(|| choose(Room::with_loads(&self.state, &self.config.loads), &tasks, &overrides));
+    fn migrate(&self, args: &ScriptArgs<'_>) -> Op {
+        let tasks = args.at(1).split(',').map(|task| task.parse().unwrap()).collect();
+        let (target, overrides) = (args.positional.get(2).map(|node| name(node)), overrides(args));
+        let chosen = target.is_none().then(|| {
+            choose_targets(ClusterSnapshot::with_loads(&self.state, &self.config.loads), &tasks, &overrides)
+        });
         Op::CreateMigration { tasks, target, overrides: Box::new(overrides), reason: "user".into(), chosen }
     }
 
     /// Drains a node, and prints the plan as the API does.
     fn drain(&mut self, node: &NodeName) -> Vec<String> {
         let refusal = show::result(&self.apply(None, Op::Drain { node: node.clone() }));
-        let plan = plan_drain(Room::with_loads(&self.state, &self.config.loads), node);
-        let moving = plan.moving.iter().map(|task| format!("moving {task}"));
-        refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::stays)).collect()
+        let plan = plan_drain(ClusterSnapshot::with_loads(&self.state, &self.config.loads), node);
+        let moving = plan.leaving.iter().map(|task| format!("moving {task}"));
+        refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::blocked_task)).collect()
     }
 
     /// Prints an object's events, without timestamps.
@@ -320,52 +324,52 @@ impl Bench {
         CheckpointFile { digest: digest.into(), size_bytes: 1, at_ms: self.now_ms }
     }
 
-    fn news(&self, words: &Words<'_>) -> CheckpointReport {
-        let news = match words.at(0) {
+    fn checkpoint_report(&self, args: &ScriptArgs<'_>) -> CheckpointReport {
+        let event = match args.at(0) {
             "taken" => {
-                CheckpointNews::Taken { file: self.file(words.at(3)), figures: CheckpointFigures::default() }
+                CheckpointEvent::Taken { file: self.file(args.at(3)), stats: CheckpointStats::default() }
             }
-            "held" => CheckpointNews::Held { digest: words.at(3).into() },
-            "dropped" => CheckpointNews::Dropped,
-            _ => CheckpointNews::Failed { failure: words.rest(3) },
+            "held" => CheckpointEvent::Held { digest: args.at(3).into() },
+            "dropped" => CheckpointEvent::Dropped,
+            _ => CheckpointEvent::Failed { failure: args.rest(3) },
         };
-        CheckpointReport { checkpoint: words.at(2).parse().unwrap(), news }
+        CheckpointReport { checkpoint: args.at(2).parse().unwrap(), event }
     }
 
-    fn register(&mut self, words: &Words<'_>) -> Op {
-        let known = self.state.node(&name(words.at(1))).map(|node| node.about.clone());
+    fn register(&mut self, args: &ScriptArgs<'_>) -> Op {
+        let known = self.state.node(&name(args.at(1))).map(|node| node.info.clone());
         let mut about = known.unwrap_or_else(|| {
             self.nodes += 1;
-            about(self.nodes, words)
+            node_info(self.nodes, args)
         });
-        about.underlay_ip = words.key("ip").map_or(about.underlay_ip, |ip| ip.parse().unwrap());
-        if words.key("labels").is_some() {
-            about.labels = words.labels("labels");
+        about.underlay_ip = args.key("ip").map_or(about.underlay_ip, |ip| ip.parse().unwrap());
+        if args.key("labels").is_some() {
+            about.labels = args.labels("labels");
         }
-        let boot_id = words.key("boot").unwrap_or("1").into();
-        Op::RegisterNode { name: name(words.at(1)), about: Box::new(About { boot_id, ..about }) }
+        let boot_id = args.key("boot").unwrap_or("1").into();
+        Op::RegisterNode { name: name(args.at(1)), info: Box::new(NodeInfo { boot_id, ..about }) }
     }
 
-    fn report(&self, words: &Words<'_>) -> Op {
-        let node = name(words.at(1));
+    fn report(&self, args: &ScriptArgs<'_>) -> Op {
+        let node = name(args.at(1));
         let session = self.state.session(&node).unwrap_or(0);
         let (mut tasks, mut migrations, mut images, mut checkpoints) = (vec![], vec![], vec![], vec![]);
-        match words.at(0) {
-            "report" => tasks.push(self.task_report(words)),
-            "milestone" => migrations.push(milestone(words)),
+        match args.at(0) {
+            "report" => tasks.push(self.task_report(args)),
+            "milestone" => migrations.push(milestone(args)),
             "has" | "lacks" => images.push(ImageReport {
-                reference: words.at(2).into(),
-                digest: words.at(3).into(),
+                reference: args.at(2).into(),
+                digest: args.at(3).into(),
                 size_bytes: 1,
-                removed: words.at(0) == "lacks",
+                removed: args.at(0) == "lacks",
             }),
-            "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.news(words)),
+            "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.checkpoint_report(args)),
             "keeps" | "copied" | "replicate" | "stall" | "disk" => {}
             other => panic!("unknown command: {other}"),
         }
-        let all_checkpoints = words.at(0) == "keeps";
+        let all_checkpoints = args.at(0) == "keeps";
         let discarded_volumes = vec![];
-        let copies = self.replica_reports(words);
+        let replicas = self.replica_reports(args);
         Op::Report {
             node,
             session,
@@ -375,62 +379,62 @@ impl Bench {
             checkpoints,
             all_checkpoints,
             discarded_volumes,
-            copies,
-            disk_pressure: (words.at(0) == "disk").then(|| words.at(2) == "full"),
+            replicas,
+            disk_pressure: (args.at(0) == "disk").then(|| args.at(2) == "full"),
         }
     }
 
-    fn replica_reports(&self, words: &Words<'_>) -> Vec<CopyReport> {
+    fn replica_reports(&self, args: &ScriptArgs<'_>) -> Vec<ReplicaReport> {
         let stored = |idle_generation| ReplicationOutcome::Stored { at_ms: self.now_ms, idle_generation };
-        if words.at(0) == "copied" {
-            let generation = words.key("idle").map(|number| number.parse().unwrap());
-            let dir = self.state.volume(&words.at(2).parse().unwrap()).unwrap().copy.clone().unwrap().dir;
-            return vec![CopyReport { dir, outcome: stored(generation) }];
+        if args.at(0) == "copied" {
+            let generation = args.key("idle").map(|number| number.parse().unwrap());
+            let dir = self.state.volume(&args.at(2).parse().unwrap()).unwrap().replica.clone().unwrap().dir;
+            return vec![ReplicaReport { dir, outcome: stored(generation) }];
         }
-        let here = name(words.at(1));
-        let duties = self.state.nodes().keys().flat_map(|from| {
+        let here = name(args.at(1));
+        let assignments = self.state.nodes().keys().flat_map(|from| {
             assignment(&self.state, from).volumes.into_values().map(move |duty| (from, duty))
         });
-        let report = |(from, duty): (&NodeName, VolumeDuty)| {
-            let VolumeDuty::Send { node, copy, generation, idle, .. } = duty else { return None };
-            let outcome = match words.at(0) {
+        let report = |(from, duty): (&NodeName, VolumeAction)| {
+            let VolumeAction::Send { node, replica_dir, generation, idle, .. } = duty else { return None };
+            let outcome = match args.at(0) {
                 "replicate" if node == here => stored(idle.then_some(generation)),
-                "stall" if *from == here => ReplicationOutcome::Failed { reason: words.rest(2) },
+                "stall" if *from == here => ReplicationOutcome::Failed { reason: args.rest(2) },
                 _ => return None,
             };
-            Some(CopyReport { dir: copy, outcome })
+            Some(ReplicaReport { dir: replica_dir, outcome })
         };
-        duties.filter_map(report).collect()
+        assignments.filter_map(report).collect()
     }
 
-    fn task_report(&self, words: &Words<'_>) -> TaskReport {
-        let id = words.at(2).parse().unwrap();
+    fn task_report(&self, args: &ScriptArgs<'_>) -> TaskReport {
+        let id = args.at(2).parse().unwrap();
         let epoch = self.state.task(&id).unwrap().epoch;
-        let epoch = words.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap()));
+        let epoch = args.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap()));
         TaskReport {
-            message: words.rest(4),
-            restarts: words.key("restarts").map_or(0, |text| text.parse().unwrap()),
-            last_exit: words.key("code").map(|code| Exit {
+            message: args.rest(4),
+            restarts: args.key("restarts").map_or(0, |text| text.parse().unwrap()),
+            last_exit: args.key("code").map(|code| Exit {
                 code: code.parse().unwrap(),
                 signal: 0,
                 oom_killed: false,
                 node_oom: false,
                 at_ms: self.now_ms,
             }),
-            unready: words.key("ready") == Some("no"),
-            ..TaskReport::new(id, epoch, phase(words.at(3)), self.now_ms)
+            unready: args.key("ready") == Some("no"),
+            ..TaskReport::new(id, epoch, phase(args.at(3)), self.now_ms)
         }
     }
 
     /// Reports that a node has carried out its assignment: all tasks are running or stopped as desired.
-    fn obey(&mut self, node: &NodeName) -> Vec<String> {
+    fn sync_node(&mut self, node: &NodeName) -> Vec<String> {
         let assigned = assignment(&self.state, node);
         let done = |desired| match desired {
-            Desired::Run => TaskPhase::Running,
-            Desired::Stop => TaskPhase::Stopped,
+            DesiredState::Run => TaskPhase::Running,
+            DesiredState::Stop => TaskPhase::Stopped,
         };
         let has_ended = |task: &TaskAssignment| {
-            task.desired == Desired::Run && self.state.is_done(self.state.task(&task.task).unwrap())
+            task.desired == DesiredState::Run && self.state.is_done(self.state.task(&task.task).unwrap())
         };
         let tasks = assigned.tasks.into_values().filter(|task| !has_ended(task));
         let tasks = tasks.map(|task| TaskReport {
@@ -439,9 +443,9 @@ impl Bench {
         });
         let (tasks, session) = (tasks.collect(), self.state.session(node).unwrap_or(0));
         let (migrations, images, checkpoints) = (vec![], vec![], vec![]);
-        let discarded = assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeDuty::Discard);
+        let discarded = assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeAction::Discard);
         let (all_checkpoints, discarded_volumes) = (false, discarded.map(|(dir, _)| dir).collect());
-        let copies = vec![];
+        let replicas = vec![];
         let op = Op::Report {
             node: node.clone(),
             session,
@@ -451,7 +455,7 @@ impl Bench {
             checkpoints,
             all_checkpoints,
             discarded_volumes,
-            copies,
+            replicas,
             disk_pressure: None,
         };
         show::result(&self.apply(None, op))
@@ -488,23 +492,28 @@ fn name(text: &str) -> NodeName {
     text.parse().unwrap()
 }
 
-fn about(number: u8, words: &Words<'_>) -> About {
-    let cpu: CpuMillis = words.key("cpu").unwrap_or("4").parse().unwrap();
-    let memory: MemoryBytes = words.key("memory").unwrap_or("1Gi").parse().unwrap();
-    let disk: MemoryBytes = words.key("disk").unwrap_or("0").parse().unwrap();
-    let criu = words.key("criu").unwrap_or("4.2.1").into();
-    let listed = |key: &str| words.key(key).into_iter().flat_map(|text| text.split(','));
+fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
+    let cpu: CpuMillis = args.key("cpu").unwrap_or("4").parse().unwrap();
+    let memory: MemoryBytes = args.key("memory").unwrap_or("1Gi").parse().unwrap();
+    let disk: MemoryBytes = args.key("disk").unwrap_or("0").parse().unwrap();
+    let criu = args.key("criu").unwrap_or("4.2.1").into();
+    let listed = |key: &str| args.key(key).into_iter().flat_map(|text| text.split(','));
     let engines = listed("engines").map(|word| match word {
-        "wp" => Engine::WriteProtect,
-        "sd" => Engine::SoftDirty,
+        "wp" => TrackingEngine::WriteProtect,
+        "sd" => TrackingEngine::SoftDirty,
         other => panic!("unknown engine: {other}"),
     });
     let cpu_features = CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
     let engines = engines.collect();
-    About {
+    NodeInfo {
         boot_id: String::new(),
-        labels: words.labels("labels"),
-        capacity: Amounts { cpu_millis: cpu.0, memory_bytes: memory.0, pids: 1000, disk_bytes: disk.0 },
+        labels: args.labels("labels"),
+        capacity: ResourceAmounts {
+            cpu_millis: cpu.0,
+            memory_bytes: memory.0,
+            pids: 1000,
+            disk_bytes: disk.0,
+        },
         peer_address: SocketAddr::from(([10, 77, 0, number], 7002)),
         underlay_ip: Ipv4Addr::new(10, 77, 0, number),
         capabilities: Capabilities {
@@ -512,88 +521,88 @@ fn about(number: u8, words: &Words<'_>) -> About {
             cpus: 4,
             engines,
             cpu_features,
-            packet_filter: words.key("filter") != Some("no"),
-            counted: balancing::gpus(words),
+            firewall: args.key("filter") != Some("no"),
+            counted: balancing::gpus(args),
             ..Capabilities::default()
         },
     }
 }
 
-fn manifest(words: &Words<'_>) -> Op {
-    let spec = serde_json::from_str(&words.rest(2)).unwrap();
-    Op::ApplyWorkload { name: words.at(1).parse().unwrap(), labels: Labels::new(), spec, etag: None }
+fn manifest(args: &ScriptArgs<'_>) -> Op {
+    let spec = serde_json::from_str(&args.rest(2)).unwrap();
+    Op::ApplyWorkload { name: args.at(1).parse().unwrap(), labels: Labels::new(), spec, etag: None }
 }
 
 /// Builds the volume specs. The first volume is named `data`; the others are named after their mount paths.
-fn volumes(words: &Words<'_>) -> Vec<serde_json::Value> {
-    let copies: u32 = words.key("copies").unwrap_or("1").parse().unwrap();
-    let max_lag = words.key("max-lag").map(|seconds| format!("{seconds}s"));
+fn volumes(args: &ScriptArgs<'_>) -> Vec<serde_json::Value> {
+    let copies: u32 = args.key("copies").unwrap_or("1").parse().unwrap();
+    let max_lag = args.key("max-lag").map(|seconds| format!("{seconds}s"));
     let volume = |(at, path): (usize, &str)| {
         serde_json::json!({
             "name": if at == 0 { "data" } else { &path[1..] }, "mountPath": path, "replicas": copies, "maxLag": max_lag,
-            "size": words.key("size").unwrap_or("10Gi"), "reserve": words.key("reserve"),
+            "size": args.key("size").unwrap_or("10Gi"), "reserve": args.key("reserve"),
         })
     };
-    words.key("volume").into_iter().flat_map(|paths| paths.split(',')).enumerate().map(volume).collect()
+    args.key("volume").into_iter().flat_map(|paths| paths.split(',')).enumerate().map(volume).collect()
 }
 
-fn spec(words: &Words<'_>) -> WorkloadSpec {
-    let replicas: u32 = words.key("replicas").unwrap_or("1").parse().unwrap();
-    let requests = serde_json::json!({"memory": words.key("memory"), "cpu": words.key("cpu")});
-    let ends = matches!(words.key("kind"), Some("job" | "cron"));
-    let number = |key: &str| words.key(key).map_or(1, |text| text.parse::<u32>().unwrap());
+fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
+    let replicas: u32 = args.key("replicas").unwrap_or("1").parse().unwrap();
+    let requests = serde_json::json!({"memory": args.key("memory"), "cpu": args.key("cpu")});
+    let ends = matches!(args.key("kind"), Some("job" | "cron"));
+    let number = |key: &str| args.key(key).map_or(1, |text| text.parse::<u32>().unwrap());
     let job = ends.then(|| {
-        let (deadline, keep) = (words.key("deadline"), words.key("keep-for"));
+        let (deadline, keep) = (args.key("deadline"), args.key("keep-for"));
         serde_json::json!({
             "completions": number("completions"), "parallelism": number("parallel"), "activeDeadline": deadline,
             "ttlAfterFinished": keep,
         })
     });
-    let cron = words.key("cron").map(|schedule| {
-        serde_json::json!({"schedule": schedule, "concurrencyPolicy": words.key("if-running").unwrap_or("forbid")})
+    let cron = args.key("cron").map(|schedule| {
+        serde_json::json!({"schedule": schedule, "concurrencyPolicy": args.key("if-running").unwrap_or("forbid")})
     });
-    let checkpoint = words.key("every").map(|every| {
-        let keep: u32 = words.key("keep").unwrap_or("3").parse().unwrap();
+    let checkpoint = args.key("every").map(|every| {
+        let keep: u32 = args.key("keep").unwrap_or("3").parse().unwrap();
         serde_json::json!({"interval": every, "keep": keep})
     });
     let spec: WorkloadSpec = serde_json::from_value(serde_json::json!({
-        "kind": words.key("kind").unwrap_or("service"), "replicas": replicas, "checkpoint": checkpoint,
-        "job": job, "cron": cron, "maxUnavailable": words.key("may-be-missing").map(|_| number("may-be-missing")),
+        "kind": args.key("kind").unwrap_or("service"), "replicas": replicas, "checkpoint": checkpoint,
+        "job": job, "cron": cron, "maxUnavailable": args.key("may-be-missing").map(|_| number("may-be-missing")),
         "template": {
             "containers": [{
-                "name": "main", "image": words.key("image").unwrap_or("redis:7"),
-                "env": words.key("env").map(|value| serde_json::json!({"name": "VALUE", "value": value}))
+                "name": "main", "image": args.key("image").unwrap_or("redis:7"),
+                "env": args.key("env").map(|value| serde_json::json!({"name": "VALUE", "value": value}))
                     .into_iter().collect::<Vec<_>>(),
-                "files": secrets::files(words),
+                "files": secrets::files(args),
                 "resources": {"requests": requests},
-                "volumes": volumes(words),
-                "ports": words.key("publish").map(|port| serde_json::json!({"port": 80, "publish": port.parse::<u16>().unwrap()}))
+                "volumes": volumes(args),
+                "ports": args.key("publish").map(|port| serde_json::json!({"port": 80, "publish": port.parse::<u16>().unwrap()}))
                     .into_iter().collect::<Vec<_>>(),
             }],
-            "nodeSelector": words.labels("select"),
-            "terminationGracePeriod": words.key("grace").unwrap_or("10s"),
+            "nodeSelector": args.labels("select"),
+            "terminationGracePeriod": args.key("grace").unwrap_or("10s"),
         },
-        "allowFrom": words.key("allow").map(|names| names.split(',').collect::<Vec<_>>()),
-        "migration": {"mode": words.key("mode").unwrap_or("auto"), "timeout": "1m"},
-        "onNodeLoss": Some(words.key("loss").unwrap_or("restart")).filter(|loss| *loss != "unsaid"),
+        "allowFrom": args.key("allow").map(|names| names.split(',').collect::<Vec<_>>()),
+        "migration": {"mode": args.key("mode").unwrap_or("auto"), "timeout": "1m"},
+        "onNodeLoss": Some(args.key("loss").unwrap_or("restart")).filter(|loss| *loss != "unsaid"),
         "update": {
-            "parallelism": words.key("at-once").unwrap_or("1").parse::<u32>().unwrap(),
-            "minReady": words.key("min-ready").unwrap_or("10s"),
-            "onFailure": words.key("failing").unwrap_or("rollback"),
-            "order": words.key("order").unwrap_or("stopFirst"),
+            "parallelism": args.key("at-once").unwrap_or("1").parse::<u32>().unwrap(),
+            "minReady": args.key("min-ready").unwrap_or("10s"),
+            "onFailure": args.key("failing").unwrap_or("rollback"),
+            "order": args.key("order").unwrap_or("stopFirst"),
         },
     }))
     .unwrap();
-    balancing::with_rules(spec, words).completed()
+    balancing::with_rules(spec, args).with_defaults()
 }
 
 fn phase(word: &str) -> TaskPhase {
     serde_json::from_value(word.into()).unwrap()
 }
 
-fn milestone(words: &Words<'_>) -> MigrationReport {
-    let side = if words.at(3) == "source" { Side::Source } else { Side::Target };
-    let milestone = match words.at(4) {
+fn milestone(args: &ScriptArgs<'_>) -> MigrationReport {
+    let side = if args.at(3) == "source" { Side::Source } else { Side::Target };
+    let milestone = match args.at(4) {
         "prepared" => Milestone::Prepared,
         "precopy" => Milestone::PreCopy,
         "converged" => Milestone::Converged,
@@ -602,17 +611,22 @@ fn milestone(words: &Words<'_>) -> MigrationReport {
         "resumed" => Milestone::Resumed,
         "filled" => Milestone::Filled,
         "cleaned" => Milestone::Cleaned,
-        "failed" => Milestone::Failed { failure: words.rest(5) },
+        "failed" => Milestone::Failed { failure: args.rest(5) },
         other => panic!("unknown milestone: {other}"),
     };
-    MigrationReport { migration: words.at(2).parse().unwrap(), side, milestone, figures: Figures::default() }
+    MigrationReport {
+        migration: args.at(2).parse().unwrap(),
+        side,
+        milestone,
+        stats: MigrationStats::default(),
+    }
 }
 
-fn overrides(words: &Words<'_>) -> MigrationOverrides {
-    let word = |key: &str| words.key(key).map(serde_json::Value::from);
+fn overrides(args: &ScriptArgs<'_>) -> MigrationOverrides {
+    let word = |key: &str| args.key(key).map(serde_json::Value::from);
     MigrationOverrides {
         mode: word("mode").map(|mode| serde_json::from_value(mode).unwrap()),
-        timeout: words.key("timeout").map(|seconds| Duration::from_secs(seconds.parse().unwrap())),
+        timeout: args.key("timeout").map(|seconds| Duration::from_secs(seconds.parse().unwrap())),
         on_timeout: word("timely").map(|what| serde_json::from_value(what).unwrap()),
         ..MigrationOverrides::default()
     }

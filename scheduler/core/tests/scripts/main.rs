@@ -108,7 +108,7 @@ scripts!(
 );
 
 /// Creates a one-node cluster running a workload that has a checkpoint policy.
-fn under_policy(workload: &str) -> Bench {
+fn with_checkpoint_policy(workload: &str) -> Bench {
     let mut bench = Bench::new();
     for command in
         ["node node-1", "import node-1 redis:7 sha256:i", workload, "settle", "run node-1", "wait 60"]
@@ -119,20 +119,23 @@ fn under_policy(workload: &str) -> Bench {
 }
 
 /// Returns the name of the checkpoint in progress.
-fn taking(bench: &mut Bench) -> String {
+fn checkpoint_in_progress(bench: &mut Bench) -> String {
     let all = bench.run("checkpoints");
     let line = all.iter().find(|line| line.contains(" Taking ")).expect("a checkpoint should be in progress");
     line.split(' ').next().unwrap().to_owned()
 }
 
 #[test]
-fn no_chain_is_longer_than_can_be_restored() {
-    let mut bench = under_policy("apply redis every=60s keep=100");
+fn checkpoint_chain_length_is_limited() {
+    let mut bench = with_checkpoint_policy("apply redis every=60s keep=100");
     let mut last = String::new();
     for nth in 0..CHAIN_MAX {
         let base = if nth == 0 { String::new() } else { format!(" on top of {last}") };
-        assert_eq!(bench.run("step"), [format!("checkpoint redis-0{base} (due by the workload's checkpoint policy)")]);
-        last = taking(&mut bench);
+        assert_eq!(
+            bench.run("step"),
+            [format!("checkpoint redis-0{base} (due by the workload's checkpoint policy)")]
+        );
+        last = checkpoint_in_progress(&mut bench);
         bench.run(&format!("taken node-1 {last} sha256:{nth}"));
         bench.run("wait 60");
     }
@@ -142,12 +145,12 @@ fn no_chain_is_longer_than_can_be_restored() {
 }
 
 #[test]
-fn each_failure_counts_as_an_attempt_however_many_there_are() {
+fn failed_checkpoints_count_as_attempts() {
     const TASKS: usize = 30;
-    let mut bench = under_policy(&format!("apply redis replicas={TASKS} every=60s"));
+    let mut bench = with_checkpoint_policy(&format!("apply redis replicas={TASKS} every=60s"));
     for nth in 0..TASKS {
         assert_eq!(bench.run("step").len(), 1, "after {nth}");
-        let name = taking(&mut bench);
+        let name = checkpoint_in_progress(&mut bench);
         bench.run(&format!("failed node-1 {name} no room"));
     }
     assert_eq!(bench.run("plan"), [""; 0]);

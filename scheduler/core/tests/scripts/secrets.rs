@@ -1,26 +1,26 @@
 //! Script commands for secrets. In scripts, a secret value is a number that doubles as its fingerprint.
 
-use crate::bench::Words;
-use dray_model::secret::{File, Kind, OnChange, Sealed, Source};
+use crate::bench::ScriptArgs;
+use dray_model::secret::{OnChange, SealedValue, SecretFile, SecretKind, SecretRef};
 use scheduler_core::{Op, State};
 
-pub(crate) fn source(reference: &str) -> Source {
-    Source::new(Kind::Secret, reference)
+pub(crate) fn source(reference: &str) -> SecretRef {
+    SecretRef::new(SecretKind::Secret, reference)
 }
 
-pub(crate) fn op(words: &Words<'_>) -> Op {
-    let id = source(words.at(1)).id;
-    if words.at(0) == "unsecret" {
+pub(crate) fn op(args: &ScriptArgs<'_>) -> Op {
+    let id = source(args.at(1)).id;
+    if args.at(0) == "unsecret" {
         return Op::DeleteSecret { id };
     }
-    let sealed = |value: &str| Sealed {
+    let sealed = |value: &str| SealedValue {
         ciphertext: value.into(),
         fingerprint: value.parse().unwrap(),
-        ..Sealed::default()
+        ..SealedValue::default()
     };
-    let pairs = words.at(2).split(',').map(|pair| pair.split_once(':').unwrap());
-    let mode = serde_json::from_value(words.key("mode").unwrap_or("Replace").into()).unwrap();
-    let deferred = words.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
+    let pairs = args.at(2).split(',').map(|pair| pair.split_once(':').unwrap());
+    let mode = serde_json::from_value(args.key("mode").unwrap_or("Replace").into()).unwrap();
+    let deferred = args.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
     Op::PutSecret {
         project: String::new(),
         id,
@@ -30,11 +30,11 @@ pub(crate) fn op(words: &Words<'_>) -> Op {
     }
 }
 
-pub(crate) fn files(words: &Words<'_>) -> Vec<File> {
+pub(crate) fn files(args: &ScriptArgs<'_>) -> Vec<SecretFile> {
     let file = |(word, on_change)| {
-        Some(File {
+        Some(SecretFile {
             path: format!("/{word}"),
-            source: source(words.key(word)?),
+            source: source(args.key(word)?),
             mode: 0,
             uid: 0,
             gid: 0,
@@ -51,12 +51,12 @@ pub(crate) fn pins(state: &State) -> Vec<String> {
     for (name, workload) in state.workloads() {
         for source in state.template(name, workload.revision).unwrap().sources() {
             let values = state.secret(&source.id).unwrap().version(source).unwrap();
-            let line = |(key, value): (_, &Sealed)| {
+            let line = |(key, value): (_, &SealedValue)| {
                 format!("{name} revision {}: {key} is {}", workload.revision, value.ciphertext)
             };
             lines.extend(source.select(values).map(line));
         }
     }
-    lines.extend(state.secrets().map(|secret| format!("{}: {} former", secret.id, secret.former.len())));
+    lines.extend(state.secrets().map(|secret| format!("{}: {} former", secret.id, secret.previous.len())));
     lines
 }

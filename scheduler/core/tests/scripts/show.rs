@@ -1,20 +1,21 @@
 //! Formats commands, replies and objects as golden script output.
 
 use dray_model::assignment::{
-    Assignment, CheckpointAssignment, Duty, ImageAssignment, MigrationAssignment, TaskAssignment, VolumeDuty,
+    Assignment, CheckpointAction, CheckpointAssignment, ImageAssignment, MigrationAssignment, TaskAssignment,
+    VolumeAction,
 };
-use dray_model::job::Run;
-use dray_model::migration::{Engine, Freeze};
+use dray_model::job::JobRun;
+use dray_model::migration::{FreezeTrigger, TrackingEngine};
 use dray_model::update::Revision;
 use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
 use scheduler_core::place::waiting::reason;
-use scheduler_core::plan::Step;
-use scheduler_core::{Blocked, Op, Refusal, Reply, State};
+use scheduler_core::plan::PlanStep;
+use scheduler_core::{BlockedTask, Op, Refusal, Reply, State};
 
 pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
     match result {
         Err(refusal) => vec![format!("refused: {refusal}")],
-        Ok(Reply::Done | Reply::Steps { .. }) => vec![],
+        Ok(Reply::Done | Reply::Batch { .. }) => vec![],
         Ok(Reply::Session { session }) => vec![format!("session {session}")],
         Ok(Reply::Migrations { ids }) => ids.iter().map(ToString::to_string).collect(),
         Ok(Reply::Workload { change, warnings, .. }) => {
@@ -35,11 +36,11 @@ pub(crate) fn event(event: &dray_model::event::Event) -> String {
     format!("{:?} {}{times}{by}: {}", event.level, event.reason, event.message)
 }
 
-pub(crate) fn stays(blocked: &Blocked) -> String {
+pub(crate) fn blocked_task(blocked: &BlockedTask) -> String {
     format!("blocked {}: {}", blocked.task, blocked.reason)
 }
 
-pub(crate) fn step(step: &Step) -> String {
+pub(crate) fn step(step: &PlanStep) -> String {
     format!("{} ({})", op(&step.op), step.reason)
 }
 
@@ -64,21 +65,21 @@ pub(crate) fn op(op: &Op) -> String {
         Op::RemoveNode { node } => format!("remove {node}"),
         Op::FailCheckpoint { name, failure } => format!("fail checkpoint {name}: {failure}"),
         Op::ReleaseFiles => "release files".into(),
-        Op::SettleUpdate { workload, revision } => format!("settle {workload} at revision {revision}"),
+        Op::CompleteUpdate { workload, revision } => format!("settle {workload} at revision {revision}"),
         Op::FailUpdate { workload, revision, .. } => format!("fail revision {revision} of {workload}"),
-        Op::BeginRun { workload, .. } => format!("start a run of {workload}"),
+        Op::StartRun { workload, .. } => format!("start a run of {workload}"),
         Op::SkipRun { workload, .. } => format!("skip a run of {workload}"),
-        Op::EndRun { workload, revision, failure } => {
+        Op::FinishRun { workload, revision, failure } => {
             let how = failure.as_ref().map_or("has succeeded".into(), |f| format!("has failed: {}", f.task));
             format!("run {revision} of {workload} {how}")
         }
         Op::DeleteWorkload { name, .. } => format!("delete workload {name}"),
-        Op::CopyVolume { id, node } => format!("replicate {id} to {node}"),
-        Op::EndCopy { id } => format!("stop replicating {id}"),
-        Op::NoteReplicationError { id, .. } => format!("warn about the replica of {id}"),
+        Op::StartReplication { id, node } => format!("replicate {id} to {node}"),
+        Op::StopReplication { id } => format!("stop replicating {id}"),
+        Op::RecordReplicationError { id, .. } => format!("warn about the replica of {id}"),
         Op::PromoteReplica { id } => format!("promote the replica of {id}"),
-        Op::TakeOver { task } => format!("fail over {task}"),
-        Op::SettleDrain { node, blocked } => {
+        Op::FailOver { task } => format!("fail over {task}"),
+        Op::RecordDrainResult { node, blocked } => {
             format!("settle the drain of {node} with {} left", blocked.len())
         }
         Op::Rebalance { chosen, .. } => {
@@ -100,17 +101,16 @@ pub(crate) fn op(op: &Op) -> String {
 pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
     let revision = |(number, known): (&u64, &Revision)| {
         let failure =
-            known.failure.as_ref().map(|failure| format!(", failed: {}: {}", failure.task, failure.why));
+            known.failure.as_ref().map(|failure| format!(", failed: {}: {}", failure.task, failure.reason));
         format!("revision {number} {} ({:?}){}", known.image, known.origin, failure.unwrap_or_default())
     };
     let rollout = workload.rollout.map(|rollout| {
-        let back =
-            rollout.from.map_or("no rollback revision".into(), |from| format!("from revision {from}"));
+        let back = rollout.from.map_or("no rollback revision".into(), |from| format!("from revision {from}"));
         format!("to revision {}, {back}{}", workload.revision, if rollout.paused { ", paused" } else { "" })
     });
-    let run = |(number, run): (&u64, &Run)| {
+    let run = |(number, run): (&u64, &JobRun)| {
         let how = match (&run.failure, run.ended_ms) {
-            (Some(failure), _) => format!("failed: {}: {}", failure.task, failure.why),
+            (Some(failure), _) => format!("failed: {}: {}", failure.task, failure.reason),
             (None, Some(_)) => "succeeded".into(),
             (None, None) => "active".into(),
         };
@@ -125,7 +125,7 @@ pub(crate) fn task(state: &State, task: &Task) -> String {
         "{} {node} epoch {} revision {} {:?}",
         task.id, task.epoch, task.revision, task.observed.phase
     );
-    if task.desired == dray_model::Desired::Stop {
+    if task.desired == dray_model::DesiredState::Stop {
         line += " (to stop)";
     }
     if let Some(migration) = task.migration {
@@ -156,49 +156,52 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
         let from = t.restore.as_ref().map(|name| format!(" from {name}")).unwrap_or_default();
         format!("{:?} {}@{}{from}{}", t.desired, t.task, t.epoch, mounts(t))
     });
-    let migrations = assignment.migrations.values().map(part);
+    let migrations = assignment.migrations.values().map(migration_assignment);
     let routes = assignment.routes.iter().map(|(ip, via)| format!("{ip} via {via}"));
     let images = assignment.images.values().map(image);
-    let checkpoints = assignment.checkpoints.values().map(duty);
+    let checkpoints = assignment.checkpoints.values().map(checkpoint_assignment);
     let volumes = assignment.volumes.iter().map(|(dir, duty)| match duty {
-        VolumeDuty::Discard => format!("discard {dir}"),
-        VolumeDuty::Send { to, copy, idle: true, .. } => format!("send {dir} to {to} as {copy} once"),
-        VolumeDuty::Send { to, copy, every_ms, .. } => {
-            format!("send {dir} to {to} as {copy} every {every_ms} ms")
+        VolumeAction::Discard => format!("discard {dir}"),
+        VolumeAction::Send { to, replica_dir, idle: true, .. } => {
+            format!("send {dir} to {to} as {replica_dir} once")
         }
-        VolumeDuty::Keep { from, .. } => format!("keep {dir} from {from}"),
+        VolumeAction::Send { to, replica_dir, interval_ms, .. } => {
+            format!("send {dir} to {to} as {replica_dir} every {interval_ms} ms")
+        }
+        VolumeAction::Keep { from, .. } => format!("keep {dir} from {from}"),
     });
     tasks.chain(migrations).chain(routes).chain(images).chain(checkpoints).chain(volumes).collect()
 }
 
 pub(crate) fn volume(v: &Volume) -> String {
     let used = if v.used { "used" } else { "new" };
-    let replica = |kind: &str, copy: &dray_model::VolumeCopy| {
+    let replica = |kind: &str, copy: &dray_model::VolumeReplica| {
         let at = copy.at_ms.map_or("empty".into(), |at_ms| format!("of {at_ms}"));
         format!(", {kind} on {} ({}) in {}", copy.node, if copy.in_sync { "in sync" } else { &at }, copy.dir)
     };
     let retired = v.retired_replica.iter().map(|copy| replica("retired replica", copy));
     let error = v.replication_error.iter().map(|error| format!("; {error}"));
-    let copy: String = v.copy.iter().map(|copy| replica("copy", copy)).chain(retired).chain(error).collect();
+    let copy: String =
+        v.replica.iter().map(|copy| replica("copy", copy)).chain(retired).chain(error).collect();
     format!("{} {} {} {used}, in {}{copy}", v.id, v.node, MemoryBytes(v.size_bytes), v.dir)
 }
 
 fn image(i: &ImageAssignment) -> String {
-    if i.surplus {
+    if i.unused {
         return format!("drop image {}", i.reference);
     }
     format!("image {} {} from {} holders", i.reference, i.digest, i.holders.len())
 }
 
-fn duty(c: &CheckpointAssignment) -> String {
+fn checkpoint_assignment(c: &CheckpointAssignment) -> String {
     let readers: Vec<&str> = c.readers.iter().map(|reader| reader.as_str()).collect();
     let (name, readers) = (&c.checkpoint, readers.join(","));
-    match &c.duty {
-        Duty::Take { epoch, leave_running, .. } => {
+    match &c.action {
+        CheckpointAction::Take { epoch, leave_running, .. } => {
             let then = if *leave_running { "" } else { ", then stop" };
             format!("take {name} of {}@{epoch}{then}", c.subject.task)
         }
-        Duty::Keep { file } => {
+        CheckpointAction::Keep { file } => {
             format!("keep {name} {} from {} holders, for {readers}", file.digest, c.holders.len())
         }
     }
@@ -224,13 +227,13 @@ pub(crate) fn checkpoint(c: &Checkpoint) -> String {
     line + &c.failure.as_ref().map(|failure| format!(": {failure}")).unwrap_or_default()
 }
 
-fn part(m: &MigrationAssignment) -> String {
+fn migration_assignment(m: &MigrationAssignment) -> String {
     let (id, task) = (m.migration, &m.task);
     let mut line = format!("{:?} of {id} {}@{} {:?}{}", m.side, task.task, task.epoch, m.phase, mounts(task));
-    if m.terms.engine != Engine::None {
-        line += &format!(" by {:?}", m.terms.engine);
+    if m.params.engine != TrackingEngine::None {
+        line += &format!(" by {:?}", m.params.engine);
     }
-    if m.freeze != Freeze::WhenReady {
+    if m.freeze != FreezeTrigger::WhenReady {
         line += &format!(", freeze: {:?}", m.freeze);
     }
     line

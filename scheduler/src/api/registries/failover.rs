@@ -1,11 +1,11 @@
 //! Retries a registry request on the next node as long as the failure is caused by the node and not by the
 //! registry.
 
-use crate::api::images::{ImageAgent, unable};
+use crate::api::images::{ImageAgent, agent_error};
 use dray_model::ids::NodeName;
 use dray_proto::status::{REGISTRY_UNREACHABLE, details, root_cause};
-use dray_proto::v1::ImageNews;
-use dray_proto::v1::image_news::News;
+use dray_proto::v1::ImageEvent;
+use dray_proto::v1::image_event::Event;
 use dray_proto::v1::node_images_client::NodeImagesClient;
 use futures::{Stream, stream};
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use tonic::{Response, Status, Streaming};
 pub(super) type Client = NodeImagesClient<Channel>;
 
 /// Returns the response from the first node that reaches the registry.
-pub(super) async fn first_answer<T, F>(
+pub(super) async fn first_response<T, F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(Client) -> F,
 ) -> Result<Response<T>, Status>
@@ -27,8 +27,8 @@ where
         let (node, agent) = left.pop_front().ok_or_else(no_node)?;
         match call(agent).await {
             Ok(answer) => return Ok(Response::new(answer.into_inner())),
-            Err(status) if is_fault_of_node(&status) && !left.is_empty() => {}
-            Err(status) => return Err(unable(&status, &node)),
+            Err(status) if is_node_failure(&status) && !left.is_empty() => {}
+            Err(status) => return Err(agent_error(&status, &node)),
         }
     }
 }
@@ -38,57 +38,57 @@ where
 pub(super) fn progress<F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(&NodeName, Client) -> F,
-) -> impl Stream<Item = Result<(NodeName, ImageNews), Status>>
+) -> impl Stream<Item = Result<(NodeName, ImageEvent), Status>>
 where
-    F: Future<Output = Result<Response<Streaming<ImageNews>>, Status>>,
+    F: Future<Output = Result<Response<Streaming<ImageEvent>>, Status>>,
 {
-    let attempts = Attempts { left: agents.into(), open: None, call };
+    let attempts = Attempts { remaining: agents.into(), open: None, call };
     stream::try_unfold(attempts, |mut attempts| async move {
-        Ok(attempts.next().await?.map(|news| (news, attempts)))
+        Ok(attempts.next().await?.map(|update| (update, attempts)))
     })
 }
 
 struct Attempts<C> {
     /// The remaining nodes. The first is the current attempt.
-    left: VecDeque<ImageAgent>,
-    open: Option<Streaming<ImageNews>>,
+    remaining: VecDeque<ImageAgent>,
+    open: Option<Streaming<ImageEvent>>,
     call: C,
 }
 
 impl<C, F> Attempts<C>
 where
     C: Fn(&NodeName, Client) -> F,
-    F: Future<Output = Result<Response<Streaming<ImageNews>>, Status>>,
+    F: Future<Output = Result<Response<Streaming<ImageEvent>>, Status>>,
 {
-    async fn next(&mut self) -> Result<Option<(NodeName, ImageNews)>, Status> {
-        let (node, agent) = self.left.front().cloned().ok_or_else(no_node)?;
+    async fn next(&mut self) -> Result<Option<(NodeName, ImageEvent)>, Status> {
+        let (node, agent) = self.remaining.front().cloned().ok_or_else(no_node)?;
         let status = match self.receive(&node, agent).await {
-            Ok(news) => return Ok(news.map(|news| (node, news))),
+            Ok(update) => return Ok(update.map(|update| (node, update))),
             Err(status) => status,
         };
-        self.left.pop_front();
-        let error = unable(&status, &node);
-        let Some((next, _)) = self.left.front().filter(|_| is_fault_of_node(&status)) else {
+        self.remaining.pop_front();
+        let error = agent_error(&status, &node);
+        let Some((next, _)) = self.remaining.front().filter(|_| is_node_failure(&status)) else {
             return Err(error);
         };
         // Drop the advice after the semicolon: it only applies when no node is left.
         let cause = error.message().split(';').next().unwrap_or_default();
-        Ok(Some((node, ImageNews { news: Some(News::Note(format!("{cause}; trying {next}"))) })))
+        Ok(Some((node, ImageEvent { event: Some(Event::Note(format!("{cause}; trying {next}"))) })))
     }
 
-    async fn receive(&mut self, node: &NodeName, agent: Client) -> Result<Option<ImageNews>, Status> {
+    async fn receive(&mut self, node: &NodeName, agent: Client) -> Result<Option<ImageEvent>, Status> {
         let mut open = match self.open.take() {
             Some(open) => open,
             None => (self.call)(node, agent).await?.into_inner(),
         };
-        let news = open.message().await?;
+        let update = open.message().await?;
         self.open = Some(open);
-        Ok(news)
+        Ok(update)
     }
 }
 
 /// Returns whether the node can't reach the registry, or this scheduler can't reach the node.
-fn is_fault_of_node(status: &Status) -> bool {
+fn is_node_failure(status: &Status) -> bool {
     details(status).reason == REGISTRY_UNREACHABLE || root_cause(status).is_some()
 }
 

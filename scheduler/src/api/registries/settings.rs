@@ -2,12 +2,12 @@
 //! mirrors. No I/O.
 
 use dray_model::image::{DEFAULT_REGISTRY, is_host, registry_name};
-use dray_model::secret::Entries;
-use dray_proto::convert::Invalid;
+use dray_model::secret::SecretEntries;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1::{Registry, Repository};
 
 /// Encodes registry settings as key-value entries, omitting empty settings.
-pub(super) fn entries(registry: &Registry) -> Entries {
+pub(super) fn entries(registry: &Registry) -> SecretEntries {
     let mirrors = registry.mirrors.join(" ");
     let all = [
         ("username", registry.username.as_str()),
@@ -25,7 +25,7 @@ pub(super) fn entries(registry: &Registry) -> Entries {
 }
 
 /// Decodes registry settings from key-value entries.
-pub(super) fn of_entries(host: &str, entries: &Entries) -> Registry {
+pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> Registry {
     let text =
         |key| entries.get(key).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default();
     Registry {
@@ -41,38 +41,41 @@ pub(super) fn of_entries(host: &str, entries: &Entries) -> Registry {
 }
 
 /// Returns `own` with every empty setting filled in from `other`.
-pub(super) fn filled(own: &Registry, other: &Registry) -> Registry {
-    of_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
+pub(super) fn merged(own: &Registry, other: &Registry) -> Registry {
+    from_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
 /// Returns the settings of `default` that apply to every registry. Excludes credentials, which must never be
 /// sent to another host.
-pub(super) fn general(default: Registry) -> Registry {
+pub(super) fn shared_defaults(default: Registry) -> Registry {
     let Registry { host, authorities_pem, proxy, keys_pem, .. } = default;
     Registry { host, authorities_pem, proxy, keys_pem, ..Registry::default() }
 }
 
 /// Validates registry settings. Certificates and keys are validated by the node.
-pub(super) fn check(registry: &Registry) -> Result<(), Invalid> {
+pub(super) fn check(registry: &Registry) -> Result<(), ValidationError> {
     if registry.host == DEFAULT_REGISTRY {
         let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
-        return if general(registry.clone()) == *registry {
+        return if shared_defaults(registry.clone()) == *registry {
             Ok(())
         } else {
-            Err(Invalid::field("host", why))
+            Err(ValidationError::field("host", why))
         };
     }
     if !is_host(&registry.host) {
-        return Err(Invalid::field(
+        return Err(ValidationError::field(
             "host",
             "must be a registry host as in an image name: registry.example.com or HOST:PORT",
         ));
     }
     if !registry.mirrors.iter().all(|mirror| is_host(&mirrored(mirror, "").0)) {
-        return Err(Invalid::field("mirror", "must be HOST, HOST:PORT or HOST/PREFIX, without https://"));
+        return Err(ValidationError::field(
+            "mirror",
+            "must be HOST, HOST:PORT or HOST/PREFIX, without https://",
+        ));
     }
     if registry.username.is_empty() != registry.password.is_empty() {
-        return Err(Invalid::field("password", "login requires both a username and a password"));
+        return Err(ValidationError::field("password", "login requires both a username and a password"));
     }
     Ok(())
 }
@@ -92,7 +95,7 @@ pub(super) fn mirrors(repository: &Repository) -> Vec<(String, String)> {
 }
 
 /// Removes the password and masks the credentials in the proxy URL, for display to users.
-pub(super) fn shown(registry: Registry) -> Registry {
+pub(super) fn redacted(registry: Registry) -> Registry {
     let proxy =
         registry.proxy.rsplit_once('@').map_or(registry.proxy.clone(), |(_, host)| format!("***@{host}"));
     Registry { password: String::new(), proxy, ..registry }
@@ -103,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_stays_with_its_registry() {
+    fn credentials_do_not_leak() {
         let full = Registry {
             host: "a.example".into(),
             username: "alice".into(),
@@ -114,14 +117,14 @@ mod tests {
             mirrors: vec!["m.example/cache".into(), "n:5000".into()],
             keys_pem: "key".into(),
         };
-        assert!(check(&full).is_ok() && of_entries("a.example", &entries(&full)) == full);
+        assert!(check(&full).is_ok() && from_entries("a.example", &entries(&full)) == full);
         assert!(check(&Registry { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err());
         assert!(check(&Registry { mirrors: vec!["https://m.example".into()], ..full.clone() }).is_err());
-        let other = filled(&Registry::default(), &general(full.clone()));
+        let other = merged(&Registry::default(), &shared_defaults(full.clone()));
         assert_eq!(entries(&other).into_keys().collect::<Vec<_>>(), ["authorities.pem", "keys.pem", "proxy"]);
         assert!(!format!("{full:?}").contains("hunter"));
         assert!(
-            entries(&shown(full)).values().all(|value| !String::from_utf8_lossy(value).contains("hunter"))
+            entries(&redacted(full)).values().all(|value| !String::from_utf8_lossy(value).contains("hunter"))
         );
         assert_eq!(mirrored("m.example/cache", "a/b"), ("m.example".into(), "cache/a/b".into()));
     }

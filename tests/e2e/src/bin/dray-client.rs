@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use dray_e2e::client::{Counting, Job};
+use dray_e2e::client::{CounterClient, CounterConfig};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,8 +26,8 @@ struct Arguments {
 fn main() -> Result<()> {
     let Arguments { address, seconds, key, netns } = Arguments::parse();
     let limit = Duration::from_secs(seconds);
-    let counting = Counting::start(Job { netns, address, key, limit })?;
-    while !counting.ended() {
+    let counting = CounterClient::start(CounterConfig { netns, address, key, limit })?;
+    while !counting.is_finished() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let tally = counting.stop();

@@ -3,8 +3,8 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
-use dray_e2e::speed::{ask, speed};
-use dray_e2e::talk::{How, call, serve};
+use dray_e2e::speed::{benchmark_dns, speed};
+use dray_e2e::talk::{ConnectionMode, run_client, serve};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -64,13 +64,13 @@ fn main() -> Result<()> {
         Command::Serve { port } => serve(port),
         Command::Call { to, connections, seconds, udp, anew } => {
             let how = match (udp, anew) {
-                (true, _) => How::Datagrams,
-                (false, true) => How::Anew,
-                (false, false) => How::Connections(connections),
+                (true, _) => ConnectionMode::Datagrams,
+                (false, true) => ConnectionMode::PerRequest,
+                (false, false) => ConnectionMode::Persistent(connections),
             };
-            let said = call(&to, how, Duration::from_secs(seconds))?;
-            println!("{}", serde_json::to_string(&said).context("failed to serialize the results")?);
-            ensure!(said.errors.is_empty(), "{}", said.errors.join("; "));
+            let results = run_client(&to, how, Duration::from_secs(seconds))?;
+            println!("{}", serde_json::to_string(&results).context("failed to serialize the results")?);
+            ensure!(results.errors.is_empty(), "{}", results.errors.join("; "));
             Ok(())
         }
         Command::Speed { to, seconds } => {
@@ -78,7 +78,10 @@ fn main() -> Result<()> {
             Ok(())
         }
         Command::Ask { server, name, seconds } => {
-            println!("{}", serde_json::to_string(&ask(server, &name, Duration::from_secs(seconds))?)?);
+            println!(
+                "{}",
+                serde_json::to_string(&benchmark_dns(server, &name, Duration::from_secs(seconds))?)?
+            );
             Ok(())
         }
     }

@@ -14,51 +14,51 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Maximum time the cluster may take to clean up after a failure.
-const LIMIT: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The last link that a node creates during network setup (see `container-network`).
-const LAST_LINK: &str = " dray-vx: ";
+const VXLAN_LINK: &str = " dray-vx: ";
 
 /// The WireGuard link, which appears when a test enables encryption after the baseline was taken.
-const ENCRYPTING_LINK: &str = " dray-wg: ";
+const WIREGUARD_LINK: &str = " dray-wg: ";
 
 /// Name prefix of an instance's veth link (see `container-network`).
-const INSTANCE_LINK: &str = ": dv";
+const INSTANCE_LINK_PREFIX: &str = ": dv";
 
 /// The number of network links on each node when it runs no tasks.
 #[derive(Debug, Default)]
-pub struct Baseline {
+pub struct LinkBaseline {
     links: BTreeMap<String, usize>,
 }
 
-impl Baseline {
+impl LinkBaseline {
     /// Counts each node's non-instance links. Waits for network setup first, because a node is ready as soon
     /// as a scheduler knows it and creates its network only afterwards.
-    pub(crate) fn of(cluster: &Cluster) -> Result<Baseline> {
+    pub(crate) fn of(cluster: &Cluster) -> Result<LinkBaseline> {
         let of_node = |node: String| {
-            let own = crate::wait::until(&format!("the network of {node}"), LIMIT, || {
+            let own = crate::wait::until(&format!("the network of {node}"), CLEANUP_TIMEOUT, || {
                 let own = links(cluster, &node)?;
-                Ok(own.iter().any(|link| link.contains(LAST_LINK)).then_some(own))
+                Ok(own.iter().any(|link| link.contains(VXLAN_LINK)).then_some(own))
             })?;
-            let own = own.iter().filter(|link| !link.contains(INSTANCE_LINK));
+            let own = own.iter().filter(|link| !link.contains(INSTANCE_LINK_PREFIX));
             Ok((node, own.count()))
         };
-        Ok(Baseline { links: cluster.node_names().into_iter().map(of_node).collect::<Result<_>>()? })
+        Ok(LinkBaseline { links: cluster.node_names().into_iter().map(of_node).collect::<Result<_>>()? })
     }
 }
 
 /// A node's data directory and parent cgroup.
 #[derive(Debug)]
-struct Home {
+struct NodePaths {
     data_dir: PathBuf,
     /// Parent cgroup of the node's containers.
     cgroup: String,
 }
 
-impl Home {
-    fn of(cluster: &Cluster, node: &str) -> Result<Home> {
+impl NodePaths {
+    fn of(cluster: &Cluster, node: &str) -> Result<NodePaths> {
         let (layout, member) = (cluster.layout(), cluster.member(node)?);
-        Ok(Home { data_dir: layout.data_dir(member), cgroup: format!("{}/{member}", layout.cgroup()) })
+        Ok(NodePaths { data_dir: layout.data_dir(member), cgroup: format!("{}/{member}", layout.cgroup()) })
     }
 
     /// Returns the instance that owns `cgroup`, if the cgroup belongs to this node.
@@ -70,16 +70,16 @@ impl Home {
 
 impl Cluster {
     /// Dumps each node's forwarding state: the bridge and VXLAN FDBs, and the neighbor table.
-    pub fn forwarding(&self) -> Result<String> {
+    pub fn forwarding_tables(&self) -> Result<String> {
         let commands: [&[&str]; 2] = [&["bridge", "-statistics", "fdb"], &["ip", "neighbour"]];
-        let mut said = String::new();
+        let mut output = String::new();
         for node in self.node_names() {
             for command in commands {
-                said +=
-                    &format!("--- {node}: {}\n{}", command.join(" "), in_network_of(self, &node, command)?);
+                output +=
+                    &format!("--- {node}: {}\n{}", command.join(" "), run_in_netns(self, &node, command)?);
             }
         }
-        Ok(said)
+        Ok(output)
     }
 
     /// Checks that every task runs exactly once, on the node and at the epoch that the cluster reports, and
@@ -88,7 +88,7 @@ impl Cluster {
     /// # Errors
     /// Returns the first violation that still exists after 30 s.
     pub fn audit(&self) -> Result<()> {
-        crate::wait::settled("each task to run exactly once", LIMIT, || {
+        crate::wait::until_ok("each task to run exactly once", CLEANUP_TIMEOUT, || {
             let expected = self.expected()?;
             self.audit_checkpoints()?;
             for node in self.node_names() {
@@ -103,8 +103,8 @@ impl Cluster {
     pub fn processes_of(&self, task: &str) -> Result<BTreeMap<(String, String), Vec<i32>>> {
         let mut found = BTreeMap::new();
         for node in self.node_names() {
-            for (instance, pids) in instances(&Home::of(self, &node)?) {
-                if is_of(&instance, task) {
+            for (instance, pids) in instances(&NodePaths::of(self, &node)?) {
+                if is_instance_of(&instance, task) {
                     found.insert((node.clone(), instance), pids);
                 }
             }
@@ -113,8 +113,8 @@ impl Cluster {
     }
 
     /// Waits up to 30 s until `task` has no processes on `node`.
-    pub fn ends_on(&self, node: &str, task: &str) -> Result<()> {
-        crate::wait::settled(&format!("{task} to exit on {node}"), LIMIT, || {
+    pub fn wait_for_exit_on(&self, node: &str, task: &str) -> Result<()> {
+        crate::wait::until_ok(&format!("{task} to exit on {node}"), CLEANUP_TIMEOUT, || {
             let left: Vec<_> = self.processes_of(task)?.into_keys().filter(|(at, _)| at == node).collect();
             ensure!(left.is_empty(), "instances still have processes: {left:?}");
             Ok(())
@@ -123,7 +123,7 @@ impl Cluster {
 
     /// Returns the nodes where `task` has runnable processes, that is, processes that are neither frozen nor
     /// being killed.
-    pub fn runs_on(&self, task: &str) -> Result<Vec<String>> {
+    pub fn nodes_running(&self, task: &str) -> Result<Vec<String>> {
         let all = self.processes_of(task)?;
         let awake = all
             .into_iter()
@@ -157,22 +157,23 @@ impl Cluster {
 
     /// Returns the directory that holds a node's persistent state.
     pub fn data_dir(&self, node: &str) -> Result<PathBuf> {
-        Ok(Home::of(self, node)?.data_dir)
+        Ok(NodePaths::of(self, node)?.data_dir)
     }
 
     /// Returns the PIDs of a task's shims on `node`.
     pub fn shims_of(&self, node: &str, task: &str) -> Result<Vec<i32>> {
         let dir = self.data_dir(node)?;
-        let is_its = |process: &Process| shim_of(process, &dir).is_some_and(|name| is_of(&name, task));
-        Ok(process::all().iter().filter(|process| is_its(process)).map(|process| process.pid).collect())
+        let is_task_shim =
+            |process: &Process| shim_of(process, &dir).is_some_and(|name| is_instance_of(&name, task));
+        Ok(process::all().iter().filter(|process| is_task_shim(process)).map(|process| process.pid).collect())
     }
 
     /// Sets the memory limit of a task's cgroups on `node`, and returns whether any were found. The node
     /// agent must be running.
     pub fn limit_memory(&self, node: &str, task: &str, bytes: u64) -> Result<bool> {
         let (bytes, mut found) = (bytes.to_string(), false);
-        for dir in cgroup_dirs(self.pid(node)?, &Home::of(self, node)?) {
-            for name in names_in(&dir).into_iter().filter(|name| is_of(name, task)) {
+        for dir in cgroup_dirs(self.pid(node)?, &NodePaths::of(self, node)?) {
+            for name in subdirs_in(&dir).into_iter().filter(|name| is_instance_of(name, task)) {
                 // The memory+swap limit must not be below the memory limit, so lift it first.
                 let limits = [
                     ("memory.memsw.limit_in_bytes", "-1"),
@@ -192,19 +193,19 @@ impl Cluster {
     /// Simulates a power failure by killing a node's agent, shims and containers. The node's disk is left
     /// intact.
     pub fn power_off(&self, node: &str) -> Result<()> {
-        let home = Home::of(self, node)?;
+        let home = NodePaths::of(self, node)?;
         let agent = self.pid(node)?;
         // Kill the agent first, or it would report its children's exits.
-        process::kill_hard(agent)?;
+        process::kill_and_wait(agent)?;
         let all = process::all();
         let shims = all.iter().filter(|process| shim_of(process, &home.data_dir).is_some()).map(|p| p.pid);
         let contained = instances(&home).into_values().flatten();
-        shims.chain(contained).collect::<Vec<_>>().into_iter().try_for_each(process::kill_hard)
+        shims.chain(contained).collect::<Vec<_>>().into_iter().try_for_each(process::kill_and_wait)
     }
 
     /// Partitions a node from the schedulers, or heals the partition. Traffic to other nodes is unaffected.
-    pub fn cut_off(&self, node: &str, is_cut_off: bool) -> Result<()> {
-        let change = if is_cut_off { "add" } else { "del" };
+    pub fn set_partitioned(&self, node: &str, is_partitioned: bool) -> Result<()> {
+        let change = if is_partitioned { "add" } else { "del" };
         ["10.77.0.1", "10.77.0.2", "10.77.0.3"].iter().try_for_each(|scheduler| {
             let route = ["ip", "route", change, "blackhole", scheduler];
             self.ctl(&[&["local", "exec", node, "--"], &route[..]].concat()).map(drop)
@@ -245,14 +246,18 @@ impl Cluster {
             for file in files_in(&dir) {
                 let name = file.strip_suffix(".dray").or_else(|| file.strip_suffix(".sha256"));
                 let wanted = name.is_some_and(|name| wanted.contains(name));
-                ensure!(wanted, "{} contains unexpected file {file}; known checkpoints: {known:?}", dir.display());
+                ensure!(
+                    wanted,
+                    "{} contains unexpected file {file}; known checkpoints: {known:?}",
+                    dir.display()
+                );
             }
         }
         Ok(())
     }
 
     fn audit_node(&self, node: &str, wanted: &BTreeSet<String>) -> Result<()> {
-        let home = Home::of(self, node)?;
+        let home = NodePaths::of(self, node)?;
         let agent = self.pid(node)?;
         let same = |what: &str, found: BTreeSet<String>| {
             ensure!(found == *wanted, "{what}: found {found:?}, expected {wanted:?}");
@@ -260,8 +265,8 @@ impl Cluster {
         };
         same("containers with processes", instances(&home).into_keys().collect())?;
         same("shims", shims(&home.data_dir)?)?;
-        same("directories", names_in(&home.data_dir.join("containers")))?;
-        let volumes = names_in(&home.data_dir.join("volumes"));
+        same("directories", subdirs_in(&home.data_dir.join("containers")))?;
+        let volumes = subdirs_in(&home.data_dir.join("volumes"));
         let copies = |volume: Volume| {
             let copy =
                 volume.copy.into_iter().chain(volume.retired_replica).map(|copy| (copy.node, copy.directory));
@@ -271,7 +276,7 @@ impl Cluster {
         let known: BTreeSet<String> = known.map(|(_, directory)| directory).collect();
         ensure!(volumes.is_subset(&known), "volumes: found {volumes:?}, expected {known:?}");
         for hierarchy in cgroup_dirs(agent, &home) {
-            let mut found = names_in(&hierarchy);
+            let mut found = subdirs_in(&hierarchy);
             // Only containers with I/O limits join this v1 hierarchy, so check it for leftovers only.
             if hierarchy.starts_with("/sys/fs/cgroup/blkio") {
                 found.extend(wanted.iter().cloned());
@@ -288,7 +293,7 @@ impl Cluster {
 }
 
 /// Returns the PIDs of each instance that has processes on a node.
-fn instances(home: &Home) -> BTreeMap<String, Vec<i32>> {
+fn instances(home: &NodePaths) -> BTreeMap<String, Vec<i32>> {
     let mut found: BTreeMap<String, Vec<i32>> = BTreeMap::new();
     for process in process::all() {
         if let Some(instance) = process.cgroups.iter().find_map(|cgroup| home.instance_of(cgroup)) {
@@ -299,7 +304,7 @@ fn instances(home: &Home) -> BTreeMap<String, Vec<i32>> {
 }
 
 /// Returns whether `instance` (such as `redis-0@3`) belongs to `task`.
-fn is_of(instance: &str, task: &str) -> bool {
+fn is_instance_of(instance: &str, task: &str) -> bool {
     instance.rsplit_once('@').is_some_and(|(name, _)| name == task)
 }
 
@@ -320,7 +325,7 @@ fn shims(data_dir: &Path) -> Result<BTreeSet<String>> {
 }
 
 /// Returns the node's parent cgroup directory in each hierarchy that its agent belongs to.
-fn cgroup_dirs(agent: i32, home: &Home) -> Vec<PathBuf> {
+fn cgroup_dirs(agent: i32, home: &NodePaths) -> Vec<PathBuf> {
     let own = std::fs::read_to_string(format!("/proc/{agent}/cgroup")).unwrap_or_default();
     let mounts =
         std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten().map(|entry| entry.path());
@@ -347,12 +352,12 @@ fn mounted_instances(pid: i32) -> Result<BTreeSet<String>> {
 
 /// Lists a node's network links, excluding the WireGuard link.
 fn links(cluster: &Cluster, node: &str) -> Result<Vec<String>> {
-    let all = in_network_of(cluster, node, &["ip", "-oneline", "link"])?;
-    Ok(all.lines().filter(|link| !link.contains(ENCRYPTING_LINK)).map(str::to_owned).collect())
+    let all = run_in_netns(cluster, node, &["ip", "-oneline", "link"])?;
+    Ok(all.lines().filter(|link| !link.contains(WIREGUARD_LINK)).map(str::to_owned).collect())
 }
 
 /// Runs a command in a node's network namespace and returns its stdout.
-fn in_network_of(cluster: &Cluster, node: &str, command: &[&str]) -> Result<String> {
+fn run_in_netns(cluster: &Cluster, node: &str, command: &[&str]) -> Result<String> {
     let net = format!("--net={}", cluster.netns(node)?.display());
     let output = Command::new("nsenter").arg(net).args(command).output().context("failed to run nsenter")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -370,7 +375,8 @@ fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
     file.read_exact(&mut length)?;
     file.seek(SeekFrom::Current(4))?;
     file.take(u32::from_le_bytes(length).into()).read_to_end(&mut header)?;
-    let header: Header = serde_json::from_slice(&header).with_context(|| format!("failed to parse the header of checkpoint {name}"))?;
+    let header: Header = serde_json::from_slice(&header)
+        .with_context(|| format!("failed to parse the header of checkpoint {name}"))?;
     Ok(header.subject.base)
 }
 
@@ -393,7 +399,7 @@ fn files_in(dir: &Path) -> BTreeSet<String> {
 }
 
 /// Lists the subdirectory names in `dir`. Empty if `dir` doesn't exist.
-pub(crate) fn names_in(dir: &Path) -> BTreeSet<String> {
+pub(crate) fn subdirs_in(dir: &Path) -> BTreeSet<String> {
     let entries =
         std::fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
@@ -404,8 +410,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cgroup_tells_its_instance() {
-        let home = Home { data_dir: "/d".into(), cgroup: "dray-local/node-1".into() };
+    fn instance_is_parsed_from_cgroup_path() {
+        let home = NodePaths { data_dir: "/d".into(), cgroup: "dray-local/node-1".into() };
         for (cgroup, instance) in [
             ("/api/dray-local/node-1/redis-0@3", Some("redis-0@3")),
             ("/dray-local/node-1/redis-0@3/below", Some("redis-0@3")),

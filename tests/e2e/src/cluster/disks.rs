@@ -32,27 +32,33 @@ pub(crate) fn unmount_all(dirs: impl Iterator<Item = PathBuf>) {
 
 /// A file that occupies all free space on a filesystem until it is dropped.
 #[derive(Debug)]
-pub struct Full(PathBuf);
+pub struct FullDisk(PathBuf);
 
-impl Full {
+impl FullDisk {
     /// Shrinks a node's `/run` to 64 MiB and fills it. `task` must have been started on the node.
-    pub fn of_run_dir(cluster: &Cluster, node: &str, task: &str) -> Result<Full> {
+    pub fn of_run_dir(cluster: &Cluster, node: &str, task: &str) -> Result<FullDisk> {
         let mounts = format!("--mount=/proc/{}/ns/mnt", cluster.pid(node)?);
         let smaller = ["mount", "-o", "remount,size=64m", "/run"];
-        let output = Command::new("nsenter").arg(mounts).args(smaller).output().context("failed to run nsenter")?;
+        let output =
+            Command::new("nsenter").arg(mounts).args(smaller).output().context("failed to run nsenter")?;
         ensure!(output.status.success(), "{smaller:?}: {}", String::from_utf8_lossy(&output.stderr));
         // Reach the filesystem through the shim, which outlives the agent.
-        let shim = cluster.shims_of(node, task)?.pop().with_context(|| format!("no shim found for {task}"))?;
-        Full::of(Path::new(&format!("/proc/{shim}/root/run/dray")))
+        let shim =
+            cluster.shims_of(node, task)?.pop().with_context(|| format!("no shim found for {task}"))?;
+        FullDisk::of(Path::new(&format!("/proc/{shim}/root/run/dray")))
     }
 
     /// Fills the filesystem that contains `dir`. Refuses if 4 GiB or more are free, since that can't be a
     /// test filesystem.
-    pub fn of(dir: &Path) -> Result<Full> {
-        let full = Full(dir.join("full"));
+    pub fn of(dir: &Path) -> Result<FullDisk> {
+        let full = FullDisk(dir.join("full"));
         let disk = rustix::fs::statvfs(dir).with_context(|| dir.display().to_string())?;
         let free = disk.f_bavail * disk.f_frsize;
-        ensure!(free < 4 << 30, "refusing to fill {}: {free} bytes are free, so it is not a test filesystem", dir.display());
+        ensure!(
+            free < 4 << 30,
+            "refusing to fill {}: {free} bytes are free, so it is not a test filesystem",
+            dir.display()
+        );
         // Mode 0600, because the audit rejects world-readable files.
         let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&full.0);
         let file = file.context("failed to create the file that fills the disk")?;
@@ -68,7 +74,7 @@ impl Full {
     }
 }
 
-impl Drop for Full {
+impl Drop for FullDisk {
     fn drop(&mut self) {
         // The file may already be gone along with its filesystem.
         let _ = std::fs::remove_file(&self.0);

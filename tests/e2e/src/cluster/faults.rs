@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// A step of a migration or checkpoint at which a fault can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Point {
+pub enum FaultPoint {
     /// Source: connected to the target, nothing copied yet.
     SourcePreCopy,
     /// Source: the task's CPU was throttled, before the next pre-copy round.
@@ -72,10 +72,10 @@ pub enum Point {
     TargetFilling,
 }
 
-impl Point {
+impl FaultPoint {
     /// Returns whether this failpoint is on the source node rather than the target.
     #[must_use]
-    pub fn is_sources(self) -> bool {
+    pub fn is_on_source(self) -> bool {
         self.name().starts_with("source")
     }
 
@@ -83,41 +83,41 @@ impl Point {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Point::SourcePreCopy => "source-precopy",
-            Point::SourceThrottled => "source-throttled",
-            Point::SourceConverged => "source-converged",
-            Point::SourceDumping => "source-dumping",
-            Point::SourceTrackingPages => "source-tracking-pages",
-            Point::SourceTrackingVolumes => "source-tracking-volumes",
-            Point::SourceFrozen => "source-frozen",
-            Point::SourceSending => "source-sending",
-            Point::SourceSent => "source-sent",
-            Point::SourceCommitted => "source-committed",
-            Point::SourceThawing => "source-thawing",
-            Point::SourceLending => "source-lending",
-            Point::CheckpointWritten => "checkpoint-written",
-            Point::CheckpointRestored => "checkpoint-restored",
-            Point::Removing => "removing",
-            Point::TargetCarrying => "target-carrying",
-            Point::TargetPrepared => "target-prepared",
-            Point::TargetUnpacking => "target-unpacking",
-            Point::TargetReceivingPages => "target-receiving-pages",
-            Point::TargetHolding => "target-holding",
-            Point::TargetSealed => "target-sealed",
-            Point::TargetReceived => "target-received",
-            Point::TargetJoining => "target-joining",
-            Point::TargetRestoring => "target-restoring",
-            Point::TargetRestored => "target-restored",
-            Point::TargetCommitted => "target-committed",
-            Point::TargetResuming => "target-resuming",
-            Point::TargetFilling => "target-filling",
+            FaultPoint::SourcePreCopy => "source-precopy",
+            FaultPoint::SourceThrottled => "source-throttled",
+            FaultPoint::SourceConverged => "source-converged",
+            FaultPoint::SourceDumping => "source-dumping",
+            FaultPoint::SourceTrackingPages => "source-tracking-pages",
+            FaultPoint::SourceTrackingVolumes => "source-tracking-volumes",
+            FaultPoint::SourceFrozen => "source-frozen",
+            FaultPoint::SourceSending => "source-sending",
+            FaultPoint::SourceSent => "source-sent",
+            FaultPoint::SourceCommitted => "source-committed",
+            FaultPoint::SourceThawing => "source-thawing",
+            FaultPoint::SourceLending => "source-lending",
+            FaultPoint::CheckpointWritten => "checkpoint-written",
+            FaultPoint::CheckpointRestored => "checkpoint-restored",
+            FaultPoint::Removing => "removing",
+            FaultPoint::TargetCarrying => "target-carrying",
+            FaultPoint::TargetPrepared => "target-prepared",
+            FaultPoint::TargetUnpacking => "target-unpacking",
+            FaultPoint::TargetReceivingPages => "target-receiving-pages",
+            FaultPoint::TargetHolding => "target-holding",
+            FaultPoint::TargetSealed => "target-sealed",
+            FaultPoint::TargetReceived => "target-received",
+            FaultPoint::TargetJoining => "target-joining",
+            FaultPoint::TargetRestoring => "target-restoring",
+            FaultPoint::TargetRestored => "target-restored",
+            FaultPoint::TargetCommitted => "target-committed",
+            FaultPoint::TargetResuming => "target-resuming",
+            FaultPoint::TargetFilling => "target-filling",
         }
     }
 }
 
 /// What an agent does when it hits a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
+pub enum FaultAction {
     /// Wait until the failpoint is removed.
     Pause,
     /// Fail the current step.
@@ -132,25 +132,26 @@ pub struct Failpoint {
 
 impl Failpoint {
     /// Sets a failpoint on a node by writing its file in `dir`.
-    pub fn set(dir: &Path, node: &str, point: Point, action: Action) -> Result<Failpoint> {
+    pub fn set(dir: &Path, node: &str, point: FaultPoint, action: FaultAction) -> Result<Failpoint> {
         let file = dir.join(format!("{node}.{}", point.name()));
         let word = match action {
-            Action::Pause => "pause",
-            Action::Fail => "fail",
+            FaultAction::Pause => "pause",
+            FaultAction::Fail => "fail",
         };
         let failpoint = Failpoint { file };
-        failpoint.forget_reached();
+        failpoint.clear_marker();
         // Write and rename, so that the agent never reads an empty file.
         let file = &failpoint.file;
         let draft = file.with_extension("draft");
         std::fs::write(&draft, word).with_context(|| format!("failed to write {}", draft.display()))?;
-        std::fs::rename(&draft, file).with_context(|| format!("failed to rename the failpoint file to {}", file.display()))?;
+        std::fs::rename(&draft, file)
+            .with_context(|| format!("failed to rename the failpoint file to {}", file.display()))?;
         Ok(failpoint)
     }
 
     /// Waits up to 20 s until the agent hits the failpoint.
-    pub fn reached(&self) -> Result<()> {
-        let mark = self.mark();
+    pub fn wait_reached(&self) -> Result<()> {
+        let mark = self.marker_path();
         crate::wait::until(&mark.display().to_string(), Duration::from_secs(20), || {
             Ok(mark.exists().then_some(()))
         })
@@ -159,16 +160,16 @@ impl Failpoint {
     /// Returns whether the agent has hit the failpoint.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        self.mark().exists()
+        self.marker_path().exists()
     }
 
     /// Removes the `.reached` marker, which an earlier, still active failpoint at the same step may have
     /// left.
-    fn forget_reached(&self) {
-        let _ = std::fs::remove_file(self.mark());
+    fn clear_marker(&self) {
+        let _ = std::fs::remove_file(self.marker_path());
     }
 
-    fn mark(&self) -> PathBuf {
+    fn marker_path(&self) -> PathBuf {
         let mut name = self.file.clone().into_os_string();
         name.push(".reached");
         name.into()
@@ -179,22 +180,22 @@ impl Drop for Failpoint {
     fn drop(&mut self) {
         // The file is already gone if the agent consumed it or the cluster's directory was removed.
         let _ = std::fs::remove_file(&self.file);
-        self.forget_reached();
+        self.clear_marker();
     }
 }
 
 /// A one-way network partition: one node drops all packets from another node's underlay address. Dropping the
 /// value heals it.
 #[derive(Debug)]
-pub struct Cut {
+pub struct Partition {
     net: String,
 }
 
-impl Cut {
+impl Partition {
     /// Makes `node` drop all packets from `other`.
-    pub fn between(cluster: &Cluster, node: &str, other: &str) -> Result<Cut> {
+    pub fn between(cluster: &Cluster, node: &str, other: &str) -> Result<Partition> {
         let other = cluster.member(other)?.underlay();
-        let cut = Cut { net: format!("--net={}", cluster.netns(node)?.display()) };
+        let cut = Partition { net: format!("--net={}", cluster.netns(node)?.display()) };
         cut.nft(&format!(
             "table inet cut {{ chain in {{ type filter hook input priority -300; ip saddr {other} drop; }}; }}"
         ))?;
@@ -202,13 +203,14 @@ impl Cut {
     }
 
     fn nft(&self, rules: &str) -> Result<()> {
-        let output = Command::new("nsenter").args([&self.net, "nft", rules]).output().context("failed to run nft")?;
+        let output =
+            Command::new("nsenter").args([&self.net, "nft", rules]).output().context("failed to run nft")?;
         ensure!(output.status.success(), "nft {rules}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 }
 
-impl Drop for Cut {
+impl Drop for Partition {
     fn drop(&mut self) {
         if let Err(error) = self.nft("delete table inet cut") {
             eprintln!("{error:#}");

@@ -1,6 +1,6 @@
 //! Derives one soak step (task, target, fault and timing) deterministically from a seed.
 
-use crate::cluster::faults::Point;
+use crate::cluster::faults::FaultPoint;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use std::fmt;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// A fault to inject during a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
+pub enum SoakFault {
     /// Inject no fault.
     Nothing,
     /// Kill the source node's agent.
@@ -38,173 +38,174 @@ pub enum Fault {
     /// Pause the Raft leader with SIGSTOP.
     StopLeader,
     /// Drop all packets from the source to the target.
-    CutThere,
+    PartitionToTarget,
     /// Drop all packets from the target to the source.
-    CutBack,
+    PartitionToSource,
     /// Drop all packets between source and target, in both directions.
-    CutBoth,
+    PartitionBoth,
     /// Limit the bandwidth of all links.
-    Slow,
+    SlowLinks,
     /// Fill the target's disk.
     FullDisk,
     /// Set the task's memory limit on the target too low to restore it.
     NoMemory,
     /// Request concurrent migrations of the same task and of other tasks.
-    SecondMove,
+    ConcurrentMigration,
     /// Drain the target during the migration.
     Drain,
     /// Cancel the migration.
     Cancel,
 }
 
-impl Fault {
+impl SoakFault {
     /// Every fault that the soak test can inject.
-    pub const ALL: [Fault; 23] = [
-        Fault::Nothing,
-        Fault::KillSource,
-        Fault::KillTarget,
-        Fault::StopSource,
-        Fault::StopTarget,
-        Fault::StopSourceShim,
-        Fault::StopTargetShim,
-        Fault::KillTargetShim,
-        Fault::KillDump,
-        Fault::StopDump,
-        Fault::KillRestore,
-        Fault::StopRestore,
-        Fault::KillLeader,
-        Fault::StopLeader,
-        Fault::CutThere,
-        Fault::CutBack,
-        Fault::CutBoth,
-        Fault::Slow,
-        Fault::FullDisk,
-        Fault::NoMemory,
-        Fault::SecondMove,
-        Fault::Drain,
-        Fault::Cancel,
+    pub const ALL: [SoakFault; 23] = [
+        SoakFault::Nothing,
+        SoakFault::KillSource,
+        SoakFault::KillTarget,
+        SoakFault::StopSource,
+        SoakFault::StopTarget,
+        SoakFault::StopSourceShim,
+        SoakFault::StopTargetShim,
+        SoakFault::KillTargetShim,
+        SoakFault::KillDump,
+        SoakFault::StopDump,
+        SoakFault::KillRestore,
+        SoakFault::StopRestore,
+        SoakFault::KillLeader,
+        SoakFault::StopLeader,
+        SoakFault::PartitionToTarget,
+        SoakFault::PartitionToSource,
+        SoakFault::PartitionBoth,
+        SoakFault::SlowLinks,
+        SoakFault::FullDisk,
+        SoakFault::NoMemory,
+        SoakFault::ConcurrentMigration,
+        SoakFault::Drain,
+        SoakFault::Cancel,
     ];
 
     /// Returns whether the fault causes migrations in addition to the planned one.
     #[must_use]
-    pub fn moves_others(self) -> bool {
-        matches!(self, Fault::SecondMove | Fault::Drain)
+    pub fn causes_other_migrations(self) -> bool {
+        matches!(self, SoakFault::ConcurrentMigration | SoakFault::Drain)
     }
 
     /// Returns the failpoints at which this fault can be injected. Empty means any.
-    fn points(self) -> &'static [Point] {
+    fn points(self) -> &'static [FaultPoint] {
         match self {
-            Fault::KillDump | Fault::StopDump => &DUMPING,
-            Fault::KillRestore | Fault::StopRestore => &RESTORING,
+            SoakFault::KillDump | SoakFault::StopDump => &DUMPING,
+            SoakFault::KillRestore | SoakFault::StopRestore => &RESTORING,
             // After the commit, killing the shim loses the task, which is a case for the restart policy.
-            Fault::KillTargetShim => &UNDECIDED_TARGET,
-            Fault::NoMemory => &PREPARED,
-            Fault::Nothing
-            | Fault::KillSource
-            | Fault::KillTarget
-            | Fault::StopSource
-            | Fault::StopTarget
-            | Fault::StopSourceShim
-            | Fault::StopTargetShim
-            | Fault::KillLeader
-            | Fault::StopLeader
-            | Fault::CutThere
-            | Fault::CutBack
-            | Fault::CutBoth
-            | Fault::Slow
-            | Fault::FullDisk
-            | Fault::SecondMove
-            | Fault::Drain
-            | Fault::Cancel => &[],
+            SoakFault::KillTargetShim => &TARGET_BEFORE_COMMIT,
+            SoakFault::NoMemory => &PREPARED,
+            SoakFault::Nothing
+            | SoakFault::KillSource
+            | SoakFault::KillTarget
+            | SoakFault::StopSource
+            | SoakFault::StopTarget
+            | SoakFault::StopSourceShim
+            | SoakFault::StopTargetShim
+            | SoakFault::KillLeader
+            | SoakFault::StopLeader
+            | SoakFault::PartitionToTarget
+            | SoakFault::PartitionToSource
+            | SoakFault::PartitionBoth
+            | SoakFault::SlowLinks
+            | SoakFault::FullDisk
+            | SoakFault::ConcurrentMigration
+            | SoakFault::Drain
+            | SoakFault::Cancel => &[],
         }
     }
 }
 
-const DUMPING: [Point; 3] = [Point::SourceDumping, Point::SourceFrozen, Point::SourceSending];
-const RESTORING: [Point; 2] = [Point::TargetJoining, Point::TargetRestored];
-const PREPARED: [Point; 1] = [Point::SourcePreCopy];
-const UNDECIDED_TARGET: [Point; 6] = [
-    Point::TargetPrepared,
-    Point::TargetReceivingPages,
-    Point::TargetSealed,
-    Point::TargetReceived,
-    Point::TargetJoining,
-    Point::TargetRestored,
+const DUMPING: [FaultPoint; 3] =
+    [FaultPoint::SourceDumping, FaultPoint::SourceFrozen, FaultPoint::SourceSending];
+const RESTORING: [FaultPoint; 2] = [FaultPoint::TargetJoining, FaultPoint::TargetRestored];
+const PREPARED: [FaultPoint; 1] = [FaultPoint::SourcePreCopy];
+const TARGET_BEFORE_COMMIT: [FaultPoint; 6] = [
+    FaultPoint::TargetPrepared,
+    FaultPoint::TargetReceivingPages,
+    FaultPoint::TargetSealed,
+    FaultPoint::TargetReceived,
+    FaultPoint::TargetJoining,
+    FaultPoint::TargetRestored,
 ];
 /// The failpoints that every migration passes.
-const ANY: [Point; 15] = [
-    Point::SourcePreCopy,
-    Point::SourceConverged,
-    Point::SourceDumping,
-    Point::SourceFrozen,
-    Point::SourceSending,
-    Point::SourceSent,
-    Point::SourceCommitted,
-    Point::TargetPrepared,
-    Point::TargetReceivingPages,
-    Point::TargetSealed,
-    Point::TargetReceived,
-    Point::TargetJoining,
-    Point::TargetRestored,
-    Point::TargetCommitted,
-    Point::TargetFilling,
+const ANY: [FaultPoint; 15] = [
+    FaultPoint::SourcePreCopy,
+    FaultPoint::SourceConverged,
+    FaultPoint::SourceDumping,
+    FaultPoint::SourceFrozen,
+    FaultPoint::SourceSending,
+    FaultPoint::SourceSent,
+    FaultPoint::SourceCommitted,
+    FaultPoint::TargetPrepared,
+    FaultPoint::TargetReceivingPages,
+    FaultPoint::TargetSealed,
+    FaultPoint::TargetReceived,
+    FaultPoint::TargetJoining,
+    FaultPoint::TargetRestored,
+    FaultPoint::TargetCommitted,
+    FaultPoint::TargetFilling,
 ];
 
 /// When to inject a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum FaultTrigger {
     /// When the migration reaches a failpoint.
-    At(Point),
+    At(FaultPoint),
     /// This long after the migration was requested.
     After(Duration),
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for FaultTrigger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Moment::At(point) => f.write_str(point.name()),
-            Moment::After(_) => f.write_str("any time"),
+            FaultTrigger::At(point) => f.write_str(point.name()),
+            FaultTrigger::After(_) => f.write_str("any time"),
         }
     }
 }
 
 /// One migration of the soak test, with its fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub struct SoakStep {
     /// The seed from which the whole step is derived.
     pub seed: u64,
     /// The task to migrate.
     pub task: String,
     /// The fault to inject.
-    pub fault: Fault,
+    pub fault: SoakFault,
     /// When to inject the fault.
-    pub moment: Moment,
+    pub trigger: FaultTrigger,
     /// How long the fault lasts before it is healed.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Candidate target nodes, in order of preference.
     nodes: Vec<String>,
 }
 
-impl Step {
+impl SoakStep {
     /// Derives a step from a seed. All faults are equally likely.
     #[must_use]
-    pub fn of(seed: u64, tasks: &[String], nodes: &[String]) -> Step {
-        let mut dice = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut below = |end: usize| dice.random_range(0..end.max(1));
-        let fault = Fault::ALL[below(Fault::ALL.len())];
+    pub fn from_seed(seed: u64, tasks: &[String], nodes: &[String]) -> SoakStep {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut below = |end: usize| rng.random_range(0..end.max(1));
+        let fault = SoakFault::ALL[below(SoakFault::ALL.len())];
         let points = if fault.points().is_empty() { &ANY[..] } else { fault.points() };
-        let at = Moment::At(points[below(points.len())]);
+        let at = FaultTrigger::At(points[below(points.len())]);
         let any_time = fault.points().is_empty() && below(4) == 0;
-        let after = Moment::After(Duration::from_millis(below(900) as u64));
+        let after = FaultTrigger::After(Duration::from_millis(below(900) as u64));
         let mut nodes = nodes.to_vec();
         let turn = below(nodes.len());
         nodes.rotate_left(turn);
-        Step {
+        SoakStep {
             seed,
             task: tasks[below(tasks.len())].clone(),
             fault,
-            moment: if any_time { after } else { at },
-            lasts: Duration::from_millis(100 + below(2400) as u64),
+            trigger: if any_time { after } else { at },
+            duration: Duration::from_millis(100 + below(2400) as u64),
             nodes,
         }
     }
@@ -214,8 +215,10 @@ impl Step {
     #[must_use]
     pub fn verification(&self) -> &'static str {
         let is_after_commit = matches!(
-            self.moment,
-            Moment::At(Point::SourceCommitted | Point::TargetCommitted | Point::TargetFilling)
+            self.trigger,
+            FaultTrigger::At(
+                FaultPoint::SourceCommitted | FaultPoint::TargetCommitted | FaultPoint::TargetFilling
+            )
         );
         if is_after_commit { "state" } else { "contents" }
     }
@@ -227,10 +230,10 @@ impl Step {
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for SoakStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Step { seed, task, fault, moment, lasts, .. } = self;
-        write!(f, "seed {seed}: {task}, {fault:?} at {moment:?} for {lasts:?}")
+        let SoakStep { seed, task, fault, trigger, duration, .. } = self;
+        write!(f, "seed {seed}: {task}, {fault:?} at {trigger:?} for {duration:?}")
     }
 }
 
@@ -240,13 +243,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_seed_says_it_all_and_every_fault_comes() {
+    fn steps_are_deterministic_and_cover_all_faults() {
         let tasks = ["a-0".to_owned(), "b-0".to_owned()];
         let nodes = ["node-1", "node-2", "node-3"].map(str::to_owned);
-        assert_eq!(Step::of(7, &tasks, &nodes), Step::of(7, &tasks, &nodes));
-        let steps: Vec<Step> = (0..1000).map(|seed| Step::of(seed, &tasks, &nodes)).collect();
-        let faults: BTreeSet<Fault> = steps.iter().map(|step| step.fault).collect();
-        assert_eq!(faults.len(), Fault::ALL.len());
+        assert_eq!(SoakStep::from_seed(7, &tasks, &nodes), SoakStep::from_seed(7, &tasks, &nodes));
+        let steps: Vec<SoakStep> = (0..1000).map(|seed| SoakStep::from_seed(seed, &tasks, &nodes)).collect();
+        let faults: BTreeSet<SoakFault> = steps.iter().map(|step| step.fault).collect();
+        assert_eq!(faults.len(), SoakFault::ALL.len());
         for node in &nodes {
             assert!(steps.iter().all(|step| step.target(node) != *node));
             assert!(steps.iter().any(|step| step.target("node-9") == *node));
@@ -254,11 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn what_would_lose_the_task_comes_before_the_commit() {
-        for fault in [Fault::KillTargetShim, Fault::KillRestore] {
+    fn fatal_faults_precede_commit() {
+        for fault in [SoakFault::KillTargetShim, SoakFault::KillRestore] {
             assert!(!fault.points().is_empty());
             assert!(
-                !fault.points().iter().any(|p| matches!(p, Point::TargetCommitted | Point::TargetFilling))
+                !fault
+                    .points()
+                    .iter()
+                    .any(|p| matches!(p, FaultPoint::TargetCommitted | FaultPoint::TargetFilling))
             );
         }
     }

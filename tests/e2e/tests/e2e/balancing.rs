@@ -1,8 +1,8 @@
 //! Load balancing with real containers, on nodes with enforced CPU and memory limits.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::faults::{Action, Point};
-use dray_e2e::cluster::{Cluster, Size, with, with_limits};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_limits};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const TWO: Size = Size { schedulers: 1, nodes: 2 };
-const TIMEOUT: Duration = Duration::from_secs(180);
+const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Script that waits for the file `/go`, then burns CPU for up to five minutes.
-const BURN: &str =
+const BURN_CPU_SCRIPT: &str =
     "until [ -e /go ]; do sleep 0.2; done; timeout 300 sh -c 'while :; do :; done'; sleep 9999";
 /// Script that allocates `first` MiB, waits for the file `/go`, then allocates `more` MiB at `rate` MiB/s.
-const GROW: &str = "
+const GROW_MEMORY_SCRIPT: &str = "
 import os, sys, time
 first, more, rate = map(int, sys.argv[1:])
 kept = [b'x' * (first << 20)]
@@ -46,28 +46,28 @@ fn apply(
 
 fn start(cluster: &Cluster, name: &str, container: Value) -> Result<()> {
     apply(cluster, name, container, json!({}), json!({}))?;
-    cluster.running(&format!("{name}-0")).map(drop)
+    cluster.wait_running(&format!("{name}-0")).map(drop)
 }
 
 fn burner(resources: &Value) -> Value {
-    json!({ "image": "busybox:1", "command": ["sh", "-c", BURN], "resources": resources })
+    json!({ "image": "busybox:1", "command": ["sh", "-c", BURN_CPU_SCRIPT], "resources": resources })
 }
 
-fn go(cluster: &Cluster, task: &str) -> Result<()> {
+fn trigger_load(cluster: &Cluster, task: &str) -> Result<()> {
     cluster.ctl(&["exec", task, "--", "sh", "-c", ": >/go"]).map(drop)
 }
 
-fn says(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
-    wait::settled(&format!("{arguments:?} to print {expected:?}"), TIMEOUT, || {
-        let said = cluster.ctl(arguments)?;
-        ensure!(said.contains(expected), "{said}");
+fn wait_for_output(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
+    wait::until_ok(&format!("{arguments:?} to print {expected:?}"), WAIT_TIMEOUT, || {
+        let output = cluster.ctl(arguments)?;
+        ensure!(output.contains(expected), "{output}");
         Ok(())
     })
 }
 
 /// Waits for the first successful migration whose reason starts with `reason`.
 fn migration_for(cluster: &Cluster, reason: &str) -> Result<Migration> {
-    wait::until(&format!("a migration for {reason}"), TIMEOUT, || {
+    wait::until(&format!("a migration for {reason}"), WAIT_TIMEOUT, || {
         sleep(Duration::from_millis(300));
         Ok(cluster
             .migrations()?
@@ -77,8 +77,8 @@ fn migration_for(cluster: &Cluster, reason: &str) -> Result<Migration> {
 }
 
 #[test]
-fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result<()> {
-    with_limits("hot", Size { schedulers: 3, nodes: 2 }, ("200m", "512Mi"), |cluster| {
+fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
+    with_limits("hot", ClusterSize { schedulers: 3, nodes: 2 }, ("200m", "512Mi"), |cluster| {
         cluster.import("busybox")?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         cluster.ctl(&["cordon", "node-2"])?;
@@ -86,23 +86,23 @@ fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result
         // This task's CPU limit exceeds the node's, which cgroup v1 would reject.
         start(cluster, "greedy", burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })))?;
         cluster.ctl(&["uncordon", "node-2"])?;
-        go(cluster, "limited-0")?;
-        says(cluster, &["top", "tasks"], "at its limit")?;
+        trigger_load(cluster, "limited-0")?;
+        wait_for_output(cluster, &["top", "tasks"], "at its limit")?;
         // Followers get usage metrics from the leader.
         for number in 1..=3 {
             let socket = cluster.layout().socket(Member::scheduler(number));
-            let on = |words: &[&str], expected| {
-                says(cluster, &[words, &["--socket", &socket.to_string_lossy()]].concat(), expected)
+            let on = |args: &[&str], expected| {
+                wait_for_output(cluster, &[args, &["--socket", &socket.to_string_lossy()]].concat(), expected)
             };
             on(&["why", "limited-0"], "node-1 has no contention")?;
             on(&["get", "node", "node-1", "-o", "json"], "\"used\"")?;
         }
-        go(cluster, "greedy-0")?;
-        let began = Instant::now();
+        trigger_load(cluster, "greedy-0")?;
+        let started = Instant::now();
         let migration = migration_for(cluster, "CPU: node-1 is at")?;
-        println!("rebalanced after {:.0?}", began.elapsed());
-        says(cluster, &["why", &migration.task], "CPU: node-1 is at")?;
-        says(cluster, &["describe", "task", &migration.task], "CPU PRESSURE")?;
+        println!("rebalanced after {:.0?}", started.elapsed());
+        wait_for_output(cluster, &["why", &migration.task], "CPU: node-1 is at")?;
+        wait_for_output(cluster, &["describe", "task", &migration.task], "CPU PRESSURE")?;
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
         Ok(())
     })
@@ -111,7 +111,7 @@ fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result
 /// Starts two tasks on one node: a database that stays within its memory request, and a task that can grow
 /// far beyond its request.
 fn database_and_grower(cluster: &Cluster, mib_per_second: &str) -> Result<()> {
-    let python = |arguments: [&str; 3], resources: Value| json!({ "image": "python:3.11", "user": "0", "command": ["python3", "-c", GROW], "args": arguments, "resources": resources });
+    let python = |arguments: [&str; 3], resources: Value| json!({ "image": "python:3.11", "user": "0", "command": ["python3", "-c", GROW_MEMORY_SCRIPT], "args": arguments, "resources": resources });
     cluster.import("python")?;
     cluster.ctl(&["cordon", "node-2"])?;
     start(cluster, "db", python(["280", "0", "1"], json!({ "limits": { "memory": "320Mi" } })))?;
@@ -120,33 +120,33 @@ fn database_and_grower(cluster: &Cluster, mib_per_second: &str) -> Result<()> {
         "grow",
         python(["40", "220", mib_per_second], json!({ "requests": { "memory": "16Mi" } })),
     )?;
-    says(cluster, &["logs", "db-0"], "started")
+    wait_for_output(cluster, &["logs", "db-0"], "started")
 }
 
 #[test]
-fn a_node_that_runs_out_of_memory_migrates_a_task_before_the_kernel_kills() -> Result<()> {
-    with_limits("memory", TWO, ("2", "512Mi"), |cluster| {
+fn memory_pressure_migrates_task_before_oom_kill() -> Result<()> {
+    with_limits("memory", TWO_NODES, ("2", "512Mi"), |cluster| {
         database_and_grower(cluster, "5")?;
         cluster.ctl(&["uncordon", "node-2"])?;
         // Unpack the image on the target in advance, so that the migration doesn't wait for it.
         start(cluster, "warm", json!({ "image": "python:3.11", "command": ["sleep", "9999"] }))?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
-        go(cluster, "grow-0")?;
+        trigger_load(cluster, "grow-0")?;
         migration_for(cluster, "memory: node-1")?;
-        says(cluster, &["logs", "grow-0"], "grown")?;
+        wait_for_output(cluster, &["logs", "grow-0"], "grown")?;
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
         Ok(())
     })
 }
 
 #[test]
-fn the_kernel_kills_the_task_above_its_request_and_the_message_is_true() -> Result<()> {
-    with_limits("oom", TWO, ("2", "512Mi"), |cluster| {
+fn node_oom_kills_task_above_its_request() -> Result<()> {
+    with_limits("oom", TWO_NODES, ("2", "512Mi"), |cluster| {
         database_and_grower(cluster, "200")?;
         let score = cluster.ctl(&["exec", "grow-0", "--", "cat", "/proc/self/oom_score_adj"])?;
         ensure!(score.trim() == "969", "unexpected OOM score {score} for an exec process");
-        go(cluster, "grow-0")?;
-        says(cluster, &["describe", "task", "grow-0"], "its node ran out of memory")?;
+        trigger_load(cluster, "grow-0")?;
+        wait_for_output(cluster, &["describe", "task", "grow-0"], "its node ran out of memory")?;
         let db = cluster.task("db-0")?;
         ensure!(db.restarts == 0 && db.last_exit.is_none(), "{db:?}");
         Ok(())
@@ -154,8 +154,8 @@ fn the_kernel_kills_the_task_above_its_request_and_the_message_is_true() -> Resu
 }
 
 #[test]
-fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
-    with("priority", TWO, |cluster| {
+fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
+    with_cluster("priority", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.ctl(&["cordon", "node-2"])?;
         let container = burner(&json!({ "requests": { "cpu": "250m" } }));
@@ -165,11 +165,14 @@ fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
         let normal = class("neighbor-0")?;
         let weight = |class: &[String]| class[1].trim().parse::<u64>();
         start(cluster, "unreserved", burner(&json!({})))?;
-        ensure!(weight(&class("unreserved-0")?)? < weight(&normal)?, "a task without a CPU request must have a lower weight than one with a request");
+        ensure!(
+            weight(&class("unreserved-0")?)? < weight(&normal)?,
+            "a task without a CPU request must have a lower weight than one with a request"
+        );
         for kills_agent in [true, false] {
-            let pause = cluster.failpoint("node-1", Point::SourceFrozen, Action::Pause)?;
+            let pause = cluster.failpoint("node-1", FaultPoint::SourceFrozen, FaultAction::Pause)?;
             let name = cluster.migrate("frozen-0", "node-2")?;
-            pause.reached()?;
+            pause.wait_reached()?;
             let during = (class("neighbor-0")?, class("frozen-0")?);
             ensure!(during.0[0].trim() == "1" && weight(&during.1)? > weight(&normal)?, "{during:?}");
             if kills_agent {
@@ -177,8 +180,8 @@ fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
             }
             drop(pause);
             cluster.up()?;
-            cluster.migration_over(&name)?;
-            wait::settled("the CPU weights to be restored", TIMEOUT, || {
+            cluster.wait_for_migration(&name)?;
+            wait::until_ok("the CPU weights to be restored", WAIT_TIMEOUT, || {
                 let after = [class("neighbor-0")?, class("frozen-0")?];
                 ensure!(after.iter().all(|one| *one == normal), "{after:?}");
                 Ok(())
@@ -190,19 +193,19 @@ fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
 
 #[test]
 #[ignore = "takes minutes"]
-fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
-    with_limits("rules", Size { schedulers: 3, nodes: 2 }, ("500m", "512Mi"), |cluster| {
+fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
+    with_limits("rules", ClusterSize { schedulers: 3, nodes: 2 }, ("500m", "512Mi"), |cluster| {
         let sleeper = |memory: &str| json!({ "image": "busybox:1", "command": ["sleep", "9999"], "resources": { "requests": { "memory": memory } } });
         cluster.import("busybox")?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         ["a", "b"].iter().try_for_each(|name| start(cluster, name, sleeper("200Mi")))?;
         apply(cluster, "large", sleeper("400Mi"), json!({}), json!({}))?;
         migration_for(cluster, "capacity: large-0")?;
-        cluster.running("large-0")?;
+        cluster.wait_running("large-0")?;
 
         apply(cluster, "urgent", sleeper("500Mi"), json!({ "priority": 10 }), json!({}))?;
-        says(cluster, &["get", "events"], "Preempted")?;
-        cluster.running("urgent-0")?;
+        wait_for_output(cluster, &["get", "events"], "Preempted")?;
+        cluster.wait_running("urgent-0")?;
         cluster.ctl(&["delete", "workload", "urgent", "large", "a", "b", "--wait"])?;
 
         let scaling = json!({ "maxReplicas": 3, "targetCpu": "20m", "scaleDownDelay": "5s" });
@@ -213,12 +216,15 @@ fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
             json!({ "autoscaling": scaling }),
             json!({}),
         )?;
-        cluster.running("web-0")?;
-        go(cluster, "web-0")?;
-        says(cluster, &["get", "events"], "from 1 to 3 replicas")?;
-        cluster.running("web-2")?;
+        cluster.wait_running("web-0")?;
+        trigger_load(cluster, "web-0")?;
+        wait_for_output(cluster, &["get", "events"], "from 1 to 3 replicas")?;
+        cluster.wait_running("web-2")?;
         cluster.ctl(&["local", "add-node"])?;
-        ensure!(migration_for(cluster, "spread:")?.target == "node-3", "no task was migrated to the new node");
+        ensure!(
+            migration_for(cluster, "spread:")?.target == "node-3",
+            "no task was migrated to the new node"
+        );
 
         // The agents resend the usage history to a new leader, including that of migrated tasks.
         cluster.ctl(&["taint", "node", &cluster.task("web-0")?.node, "gpu"])?;
@@ -227,11 +233,11 @@ fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
         cluster.leader_after(&leader)?;
-        let node = wait::until("usage metrics on the new leader", TIMEOUT, || {
-            Ok(Some(cluster.ctl(&["why", &migration.target])?).filter(|said| said.contains("web-0 (")))
+        let node = wait::until("usage metrics on the new leader", WAIT_TIMEOUT, || {
+            Ok(Some(cluster.ctl(&["why", &migration.target])?).filter(|output| output.contains("web-0 (")))
         })?;
         println!("{node}");
-        says(cluster, &["why", "web-0"], "CPU, and")?;
+        wait_for_output(cluster, &["why", "web-0"], "CPU, and")?;
         cluster.ctl(&["delete", "workload", "web", "--wait"])?;
         cluster.ctl(&["local", "start", &leader]).map(drop)
     })
@@ -241,10 +247,10 @@ fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
 /// checks its own integrity.
 #[test]
 #[ignore = "takes minutes"]
-fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
+fn campaign_automatic_migrations() -> Result<()> {
     const REPLICAS: u32 = 48;
     const MIGRATIONS: u32 = 200;
-    with("automatic", Size { schedulers: 1, nodes: 3 }, |cluster| {
+    with_cluster("automatic", ClusterSize { schedulers: 1, nodes: 3 }, |cluster| {
         ["redis", "python"].iter().try_for_each(|image| cluster.import(image))?;
         cluster.apply(&redis(REPLICAS, "60s").replace("cpu: 50m", "cpu: 10m"))?;
         let volumes = json!([{ "name": "data", "mountPath": "/data", "size": "1Gi" }]);
@@ -259,22 +265,25 @@ fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
         )?;
         let names: Vec<String> = (0..REPLICAS).map(|slot| format!("redis-{slot}")).collect();
         for name in &names {
-            cluster.running(name)?;
-            says(cluster, &["exec", name, "--", "redis-cli", "set", "own", name], "OK")?;
+            cluster.wait_running(name)?;
+            wait_for_output(cluster, &["exec", name, "--", "redis-cli", "set", "own", name], "OK")?;
         }
-        let clients: Vec<_> =
-            names.iter().step_by(12).map(|name| cluster.count(name, "node-1")).collect::<Result<_>>()?;
+        let clients: Vec<_> = names
+            .iter()
+            .step_by(12)
+            .map(|name| cluster.start_counter(name, "node-1"))
+            .collect::<Result<_>>()?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         for node in cluster.node_names().iter().cycle().take(16) {
             cluster.ctl(&["taint", "node", node, "away"])?;
-            let migrations = at_rest(cluster)?;
+            let migrations = wait_for_idle_balancer(cluster)?;
             cluster.ctl(&["taint", "node", node, "away-"])?;
             if migrations >= MIGRATIONS {
                 break;
             }
         }
         cluster.ctl(&["balancer", "--mode", "off"])?;
-        let migrations = at_rest(cluster)?;
+        let migrations = wait_for_idle_balancer(cluster)?;
         let aborted: Vec<_> = cluster
             .migrations()?
             .into_iter()
@@ -301,18 +310,18 @@ fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
 }
 
 /// Waits until the balancer has started no migration for two rounds. Returns the total number of migrations.
-fn at_rest(cluster: &Cluster) -> Result<u32> {
-    let look = || {
+fn wait_for_idle_balancer(cluster: &Cluster) -> Result<u32> {
+    let finished_count = || {
         let all = cluster.migrations()?;
         let last = all
             .last()
             .map_or(Ok(0), |last| last.name.trim_start_matches("m-").parse())
             .context("invalid migration number")?;
-        anyhow::Ok(all.iter().all(Migration::is_over).then_some(last))
+        anyhow::Ok(all.iter().all(Migration::is_finished).then_some(last))
     };
-    wait::until("the balancer to become idle", 3 * TIMEOUT, || {
-        let before = look()?;
+    wait::until("the balancer to become idle", 3 * WAIT_TIMEOUT, || {
+        let before = finished_count()?;
         sleep(Duration::from_secs(5));
-        Ok(look()?.filter(|now| before == Some(*now)))
+        Ok(finished_count()?.filter(|now| before == Some(*now)))
     })
 }

@@ -2,7 +2,7 @@
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use serde_json::Value;
@@ -12,26 +12,30 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SECRET: &str = "e2e-password-9f3b";
 /// Script that leaks the secret in both its log and its command line.
-const TELLS: &str = "while true; do echo token is $TOKEN; echo e2e-password-9f3b >&2; sleep 0.2; done";
+const LEAK_SECRET_SCRIPT: &str =
+    "while true; do echo token is $TOKEN; echo e2e-password-9f3b >&2; sleep 0.2; done";
 
 #[test]
-fn a_bundle_has_everything_of_a_cluster_that_is_not_well_and_no_secret() -> Result<()> {
-    with("bundle", QUORUM, |cluster| {
-        begin(cluster)?;
+fn bundle_of_degraded_cluster_is_complete_and_redacted() -> Result<()> {
+    with_cluster("bundle", QUORUM, |cluster| {
+        start_workloads(cluster)?;
         let dead = cluster.leader()?;
         cluster.kill(&dead)?;
         let dir = tempfile::tempdir()?;
         let archive = dir.path().join("case.tar.gz");
         let path = archive.to_string_lossy().into_owned();
-        let said = cluster.ctl(&["debug", "bundle", "-o", &path])?;
-        ensure!(said.starts_with(&format!("wrote {path} (")), "{said:?}");
-        ensure!(std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600, "the bundle's mode must be 0600");
+        let output = cluster.ctl(&["debug", "bundle", "-o", &path])?;
+        ensure!(output.starts_with(&format!("wrote {path} (")), "{output:?}");
+        ensure!(
+            std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600,
+            "the bundle's mode must be 0600"
+        );
         let files = unpack(&archive, dir.path())?;
-        no_secret(&files)?;
-        everything(&files, &dead)?;
+        check_redacted(&files)?;
+        check_complete(&files, &dead)?;
         let refused = cluster.ctl_refused(&["debug", "bundle", "-o", &path], b"")?;
         ensure!(refused.contains("exists already"), "{refused:?}");
         cluster.up()?;
@@ -41,15 +45,15 @@ fn a_bundle_has_everything_of_a_cluster_that_is_not_well_and_no_secret() -> Resu
 }
 
 /// Starts and migrates a task that logs its secret, and starts a task that fails.
-fn begin(cluster: &Cluster) -> Result<()> {
+fn start_workloads(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let env = format!("        env: [{{ name: TOKEN, value: {SECRET} }}]\n        resources:");
-    cluster.apply(&shell("tells", 1, TELLS).replace("        resources:", &env))?;
+    cluster.apply(&shell("tells", 1, LEAK_SECRET_SCRIPT).replace("        resources:", &env))?;
     cluster.apply(&shell("fails", 1, "echo here; exit 3").replace("backoff:", "mode: never, backoff:"))?;
-    let source = cluster.running("tells-0")?.node;
+    let source = cluster.wait_running("tells-0")?.node;
     let target = cluster.node_names().into_iter().find(|node| *node != source).context("nodes")?;
-    cluster.moved("tells-0", &target)?;
-    wait::settled("the secret to be logged and fails-0 to exit", SOON, || {
+    cluster.migrate_and_wait("tells-0", &target)?;
+    wait::until_ok("the secret to be logged and fails-0 to exit", WAIT_TIMEOUT, || {
         let log = cluster.ctl(&["logs", "tells-0"])?;
         ensure!(log.contains(SECRET), "{log:?}");
         let other = cluster.task("fails-0")?;
@@ -60,8 +64,13 @@ fn begin(cluster: &Cluster) -> Result<()> {
 
 /// Extracts the archive and returns its files, keyed by their paths relative to its top-level directory.
 fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    let status =
-        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(to).status().context("failed to run tar")?;
+    let status = Command::new("tar")
+        .arg("-xzf")
+        .arg(archive)
+        .arg("-C")
+        .arg(to)
+        .status()
+        .context("failed to run tar")?;
     ensure!(status.success(), "tar: {status}");
     let top = to.join("case");
     let mut files = BTreeMap::new();
@@ -80,7 +89,7 @@ fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     Ok(files)
 }
 
-fn no_secret(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
+fn check_redacted(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
     for (name, content) in files {
         let text = String::from_utf8_lossy(content);
         let line = text.lines().find(|line| line.contains(SECRET));
@@ -89,7 +98,7 @@ fn no_secret(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
     Ok(())
 }
 
-fn everything(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
+fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
     let text = |name: &str| -> Result<String> {
         let content = files.get(name).with_context(|| format!("no {name} in {:?}", files.keys()))?;
         Ok(String::from_utf8_lossy(content).into_owned())

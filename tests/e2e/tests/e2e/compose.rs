@@ -2,12 +2,12 @@
 //! files are in `tests/e2e/compose`.
 
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::cluster::{Cluster, Size, repository, with};
+use dray_e2e::cluster::{Cluster, ClusterSize, repository, with_cluster};
 use dray_e2e::wait;
 use std::path::Path;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Name, published port and expected response of each project. `-` marks a service that must be unreachable.
 const PROJECTS: [(&str, u16, &str); 20] = [
@@ -34,10 +34,10 @@ const PROJECTS: [(&str, u16, &str); 20] = [
 ];
 
 #[test]
-fn twenty_projects_come_up_and_talk() -> Result<()> {
-    with("compose", Size { schedulers: 1, nodes: 2 }, |cluster| {
+fn twenty_projects_deploy_and_connect() -> Result<()> {
+    with_cluster("compose", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
         let scratch = tempfile::tempdir()?;
-        let user = &User { cluster, scratch: scratch.path() };
+        let user = &ComposeUser { cluster, scratch: scratch.path() };
         user.prepare()?;
         std::thread::scope(|scope| {
             let apply = |some: &[(&str, u16, &str)]| {
@@ -49,56 +49,59 @@ fn twenty_projects_come_up_and_talk() -> Result<()> {
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
         })?;
         for (name, port, answer) in PROJECTS {
-            user.hears(port, answer).context(name)?;
+            user.wait_for_response(port, answer).context(name)?;
         }
-        ensure!(user.ask(28199).is_err(), "a port published on localhost is reachable from the network");
+        ensure!(user.http_get(28199).is_err(), "a port published on localhost is reachable from the network");
         ensure!(!user.run("get workloads -o yaml")?.contains("quill"), "a workload exposes its password");
-        changes(user)?;
-        converted(user)?;
-        mistakes(cluster)?;
-        failed_dependency(cluster)?;
+        check_project_lifecycle(user)?;
+        check_convert(user)?;
+        check_invalid_files(cluster)?;
+        check_failed_dependency(cluster)?;
         // The README's example.
         std::fs::write(scratch.path().join("port"), "PORT=28121")?;
         user.run(&format!(
             "apply -f ../../../examples/compose --env-file {}/port --wait",
             scratch.path().display()
         ))?;
-        user.hears(28121, "visit 2")
+        user.wait_for_response(28121, "visit 2")
     })
 }
 
 /// Reapplies, rebuilds, migrates and deletes projects, and enables another profile.
-fn changes(user: &User<'_>) -> Result<()> {
+fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     for name in ["django", "flask", "authelia"] {
-        let said = user.run(&format!("apply --no-wait -f {name}"))?;
-        ensure!(said.lines().all(|line| line.ends_with("unchanged")), "{said}");
+        let message = user.run(&format!("apply --no-wait -f {name}"))?;
+        ensure!(message.lines().all(|line| line.ends_with("unchanged")), "{message}");
     }
     std::fs::write(user.scratch.join("release"), "RELEASE=2")?;
     user.run(&format!("apply -f flask --build --env-file {}/release --wait", user.scratch.display()))?;
-    user.hears(28103, "flask-2(PONG)")?;
+    user.wait_for_response(28103, "flask-2(PONG)")?;
     user.run("apply -f airflow/compose.yaml --profile debug --wait")?;
-    user.hears(28110, "flower(scheduler scheduler)")?;
+    user.wait_for_response(28110, "flower(scheduler scheduler)")?;
     user.run("migrate wordpress-wordpress-0 --wait")?;
-    user.hears(28101, "wordpress(PostgreSQL quill)")?;
+    user.wait_for_response(28101, "wordpress(PostgreSQL quill)")?;
     for name in ["django", "nextcloud", "tailscale", "wordpress"] {
         user.run(&format!("delete -f {name} --volumes --wait"))?;
     }
     for kind in ["workloads", "secrets"] {
-        ensure!(!user.run(&format!("get {kind}"))?.contains("wordpress"), "{kind} of a deleted project remain");
+        ensure!(
+            !user.run(&format!("get {kind}"))?.contains("wordpress"),
+            "{kind} of a deleted project remain"
+        );
     }
     Ok(())
 }
 
 /// Checks that `convert` prints the manifests that `apply` applied, and secrets only with `--show-secrets`.
-fn converted(user: &User<'_>) -> Result<()> {
+fn check_convert(user: &ComposeUser<'_>) -> Result<()> {
     ensure!(!user.run("convert -f authelia")?.contains("cookie"), "convert exposes a secret");
     let manifests = user.run("convert -f authelia --show-secrets")?;
-    user.cluster.ctl_with(&["diff", "-f", "-"], manifests.as_bytes()).map(drop)
+    user.cluster.ctl_with_stdin(&["diff", "-f", "-"], manifests.as_bytes()).map(drop)
 }
 
 /// Checks that both client-side and server-side errors cite the Compose file's line, and that nothing is
 /// applied.
-fn mistakes(cluster: &Cluster) -> Result<()> {
+fn check_invalid_files(cluster: &Cluster) -> Result<()> {
     for (service, wanted) in [
         ("b: {image: 'app:1', portz: []}", "services.b.portz: unknown key"),
         ("b: {image: 'app:1', mem_limit: 1k}", "services.b.mem_limit: "),
@@ -106,32 +109,32 @@ fn mistakes(cluster: &Cluster) -> Result<()> {
         ("server: {image: 'app:1'}", "doesn't belong to this project"),
     ] {
         let file = format!("services:\n  a: {{image: 'app:1'}}\n  {service}");
-        let said = cluster.ctl_refused(&["apply", "-f", "-", "-p", "photos-immich"], file.as_bytes())?;
-        ensure!(said.contains("stdin:3:") && said.contains(wanted), "{said}");
+        let stderr = cluster.ctl_refused(&["apply", "-f", "-", "-p", "photos-immich"], file.as_bytes())?;
+        ensure!(stderr.contains("stdin:3:") && stderr.contains(wanted), "{stderr}");
     }
     cluster.ctl_refused(&["get", "workload", "photos-immich-a"], b"").map(drop)
 }
 
 /// Checks that a service doesn't start if a job it depends on fails, and that the next `apply` retries the
 /// job.
-fn failed_dependency(cluster: &Cluster) -> Result<()> {
+fn check_failed_dependency(cluster: &Cluster) -> Result<()> {
     let file = b"name: twice
 services:
   setup: {image: 'app:1', volumes: [/state], command: sh -c '! mkdir /state/tried'}
   web: {image: 'app:1', depends_on: {setup: {condition: service_completed_successfully}}}";
-    let said = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
-    ensure!(said.contains("depends on twice-setup") && cluster.task("twice-web-0").is_err(), "{said}");
-    cluster.ctl_with(&["apply", "-f", "-", "--wait"], file)?;
-    cluster.ctl_with(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
+    let stderr = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
+    ensure!(stderr.contains("depends on twice-setup") && cluster.task("twice-web-0").is_err(), "{stderr}");
+    cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], file)?;
+    cluster.ctl_with_stdin(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
 }
 
 /// Runs `clusterctl` in the projects' directory, with buildah's image storage in `scratch`.
-struct User<'a> {
+struct ComposeUser<'a> {
     cluster: &'a Cluster,
     scratch: &'a Path,
 }
 
-impl User<'_> {
+impl ComposeUser<'_> {
     /// Builds the images and creates the resources that the projects declare as `external`.
     fn prepare(&self) -> Result<()> {
         let here = self.scratch.display();
@@ -153,16 +156,16 @@ impl User<'_> {
     }
 
     /// Fetches the page at `port` of the first node from outside the cluster, and returns its last line.
-    fn ask(&self, port: u16) -> Result<String> {
+    fn http_get(&self, port: u16) -> Result<String> {
         let script = format!(
             "exec 3<>/dev/tcp/10.77.0.11/{port} && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && tail -1 <&3"
         );
         self.cluster.ctl(&["local", "exec", "client", "timeout", "20", "bash", "-c", &script])
     }
 
-    fn hears(&self, port: u16, wanted: &str) -> Result<()> {
-        wait::settled(wanted, SOON, || {
-            let answer = self.ask(port)?;
+    fn wait_for_response(&self, port: u16, wanted: &str) -> Result<()> {
+        wait::until_ok(wanted, WAIT_TIMEOUT, || {
+            let answer = self.http_get(port)?;
             ensure!(answer.trim() == wanted, "port {port} responded with {answer:?}");
             Ok(())
         })

@@ -1,43 +1,44 @@
 //! WireGuard encryption of task traffic between nodes.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-const SIZE: Size = Size { schedulers: 1, nodes: 2 };
+const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 /// A workload that publishes WireGuard's UDP port, which would capture the nodes' own traffic.
 const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {type: service, template: \
     {containers: [{name: main, image: 'busybox:1', ports: [{port: 51820, publish: 51820, protocol: udp}]}]}}}";
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that runs `wireguard-go`. It first creates `/dev/net/tun`, which some containers lack.
-const WIREGUARD: &str = "[ -e /dev/net/tun ] || { mkdir -p /dev/net && mknod /dev/net/tun c 10 200; }
+const WIREGUARD_GO_SCRIPT: &str =
+    "[ -e /dev/net/tun ] || { mkdir -p /dev/net && mknod /dev/net/tun c 10 200; }
 exec wireguard-go -f dray-wg";
 
 /// Enables encryption on a node. If the kernel lacks WireGuard, starts and returns `wireguard-go`, which
 /// creates the link for the agent.
-fn encrypt(cluster: &Cluster, node: &str) -> Result<Option<Child>> {
+fn enable_encryption(cluster: &Cluster, node: &str) -> Result<Option<Child>> {
     let probe = "ip link add probe type wireguard && ip link delete probe";
     let has_wireguard = cluster.ctl(&["local", "exec", node, "sh", "-c", probe]).is_ok();
     eprintln!("encrypted by {}", if has_wireguard { "the kernel" } else { "wireguard-go" });
-    let program = if has_wireguard { None } else { Some(wireguard(cluster, node)?) };
+    let program = if has_wireguard { None } else { Some(spawn_wireguard_go(cluster, node)?) };
     cluster.configure(node, "encryption = \"wireguard\"\n")?;
     Ok(program)
 }
 
-fn wireguard(cluster: &Cluster, node: &str) -> Result<Child> {
-    let mut command = cluster.command(&["local", "exec", node, "sh", "-c", WIREGUARD])?;
+fn spawn_wireguard_go(cluster: &Cluster, node: &str) -> Result<Child> {
+    let mut command = cluster.command(&["local", "exec", node, "sh", "-c", WIREGUARD_GO_SCRIPT])?;
     let program = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    wait::settled("the WireGuard link", SOON, || {
+    wait::until_ok("the WireGuard link", WAIT_TIMEOUT, || {
         cluster.ctl(&["local", "exec", node, "wg", "show", "dray-wg"]).map(drop)
     })?;
     Ok(program)
 }
 
-fn end(program: Option<Child>) -> Result<()> {
+fn stop_wireguard_go(program: Option<Child>) -> Result<()> {
     if let Some(mut program) = program {
         program.kill()?;
         program.wait()?;
@@ -45,44 +46,45 @@ fn end(program: Option<Child>) -> Result<()> {
     Ok(())
 }
 
-fn reaches(cluster: &Cluster) -> Result<bool> {
-    let ask = "timeout 3 wget -qO- http://shop-0/ || echo nobody";
-    Ok(cluster.ctl(&["exec", "cli-0", "--", "sh", "-c", ask])?.trim() == "hello")
+fn is_reachable(cluster: &Cluster) -> Result<bool> {
+    let script = "timeout 3 wget -qO- http://shop-0/ || echo nobody";
+    Ok(cluster.ctl(&["exec", "cli-0", "--", "sh", "-c", script])?.trim() == "hello")
 }
 
 #[test]
 fn packets_between_nodes_are_encrypted() -> Result<()> {
-    with("encryption", SIZE, |cluster| {
+    with_cluster("encryption", SIZE, |cluster| {
         cluster.import("busybox")?;
-        let first = encrypt(cluster, "node-1")?;
-        let result = only_encrypted(cluster);
-        end(first)?;
+        let first = enable_encryption(cluster, "node-1")?;
+        let result = check_encryption_is_required(cluster);
+        stop_wireguard_go(first)?;
         result
     })
 }
 
-fn only_encrypted(cluster: &Cluster) -> Result<()> {
+fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
     let serve = "mkdir -p /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
     cluster.apply(&shell("shop", 1, serve))?;
     cluster.apply(&shell("cli", 1, "sleep 1000"))?;
-    let home = cluster.running("shop-0")?.node;
+    let home = cluster.wait_running("shop-0")?.node;
     let other = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
-    if cluster.running("cli-0")?.node == home {
-        cluster.moved("cli-0", &other)?;
+    if cluster.wait_running("cli-0")?.node == home {
+        cluster.migrate_and_wait("cli-0", &other)?;
     }
-    ensure!(!reaches(cluster)?, "a node with encryption enabled accepted unencrypted traffic");
-    let second = encrypt(cluster, "node-2")?;
-    let result = wait::settled("a response over the encrypted link", SOON, || {
+    ensure!(!is_reachable(cluster)?, "a node with encryption enabled accepted unencrypted traffic");
+    let second = enable_encryption(cluster, "node-2")?;
+    let result = wait::until_ok("a response over the encrypted link", WAIT_TIMEOUT, || {
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
         ensure!(refused.contains("51820") && refused.contains("listens"), "{refused}");
-        ensure!(reaches(cluster)?, "no response");
+        ensure!(is_reachable(cluster)?, "no response");
         Ok(())
     });
     // Migration still works: packets buffered for the frozen task travel over the encrypted link too.
-    let result =
-        result.and_then(|()| cluster.moved("cli-0", &home)).and_then(|_| cluster.moved("cli-0", &other));
-    let answered = result.and_then(|_| reaches(cluster));
-    end(second)?;
+    let result = result
+        .and_then(|()| cluster.migrate_and_wait("cli-0", &home))
+        .and_then(|_| cluster.migrate_and_wait("cli-0", &other));
+    let answered = result.and_then(|_| is_reachable(cluster));
+    stop_wireguard_go(second)?;
     ensure!(answered?, "no response after migration");
     Ok(())
 }

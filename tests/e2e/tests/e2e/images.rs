@@ -1,43 +1,48 @@
 //! Revisions stay pinned to their image when its tag is reassigned, and unused images are garbage-collected.
 
-use crate::THREE;
+use crate::THREE_MACHINES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::manifest::{hurried, shell};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::{shell, without_min_ready};
 use dray_e2e::wait;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_task_keeps_its_files_wherever_it_moves_and_whatever_is_imported() -> Result<()> {
-    with("images", THREE, |cluster| {
+fn revision_keeps_its_image_after_retag() -> Result<()> {
+    with_cluster("images", THREE_MACHINES, |cluster| {
         import(cluster, "one")?;
         let app = shell("app", 1, "while :; do /bin/busybox sleep 1; done").replace("busybox:1", "app:1");
-        cluster.apply(&hurried(&app))?;
-        let task = cluster.running("app-0")?;
+        cluster.apply(&without_min_ready(&app))?;
+        let task = cluster.wait_running("app-0")?;
         import(cluster, "two")?;
-        let other = cluster.node_names().into_iter().find(|name| *name != task.node).context("no second node")?;
-        cluster.moved("app-0", &other)?;
+        let other =
+            cluster.node_names().into_iter().find(|name| *name != task.node).context("no second node")?;
+        cluster.migrate_and_wait("app-0", &other)?;
         ensure!(version(cluster, "app-0")? == "one", "the task's image changed during migration");
         cluster.ctl(&["scale", "app", "--replicas", "3", "--wait", "--timeout", "30s"])?;
         for task in cluster.tasks()? {
-            ensure!(version(cluster, &task.name)? == "one", "{} has a different image than its revision", task.name);
+            ensure!(
+                version(cluster, &task.name)? == "one",
+                "{} has a different image than its revision",
+                task.name
+            );
         }
-        held(cluster, 2)?;
+        wait_for_image_count(cluster, 2)?;
         cluster.ctl(&["restart", "app", "--wait", "--timeout", "60s"])?;
         ensure!(version(cluster, "app-0")? == "two", "the new revision uses the old image");
         import(cluster, "three")?;
         cluster.ctl(&["restart", "app", "--wait", "--timeout", "60s"])?;
         // Nodes keep the current image, and the previous one for `rollout undo`.
-        held(cluster, 2)?;
+        wait_for_image_count(cluster, 2)?;
         let refusal = cluster.ctl_refused(&["image", "delete", "app:1"], b"")?;
         ensure!(refusal.contains("in use by workload/app"), "{refusal:?}");
         cluster.ctl(&["delete", "workload", "app", "--wait", "--timeout", "30s"])?;
         cluster.ctl(&["image", "delete", "app:1"])?;
-        held(cluster, 0)
+        wait_for_image_count(cluster, 0)
     })
 }
 
@@ -59,9 +64,9 @@ fn version(cluster: &Cluster, task: &str) -> Result<String> {
 }
 
 /// Waits until each node stores exactly `wanted` single-layer images, and no leftovers of others.
-fn held(cluster: &Cluster, wanted: usize) -> Result<()> {
+fn wait_for_image_count(cluster: &Cluster, wanted: usize) -> Result<()> {
     let count = |dir: &Path| Ok::<_, anyhow::Error>(std::fs::read_dir(dir)?.count());
-    wait::settled(&format!("each node to have {wanted} images"), SOON, || {
+    wait::until_ok(&format!("each node to have {wanted} images"), WAIT_TIMEOUT, || {
         for node in cluster.node_names() {
             let images = cluster.data_dir(&node)?.join("images");
             let (blobs, layers) = (count(&images.join("blobs/sha256"))?, count(&images.join("layers"))?);

@@ -5,8 +5,8 @@
 //! campaign.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::faults::{Action, Point};
-use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
 use serde_json::json;
@@ -15,13 +15,13 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 use std::time::Duration;
 
-const TWO: Size = Size { schedulers: 1, nodes: 2 };
+const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const TASK: &str = "subject-0";
-const SOON: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Script that keeps writing to private memory, shared memory and its volume, and verifies the volume.
 /// `/tmp/still` never changes.
-const BUSY: &str = "
+const WRITER_SCRIPT: &str = "
 import itertools, mmap, os, time
 open('/tmp/still', 'wb').write(b's' * (3 << 20))
 private, shared, file = bytearray(4 << 20), mmap.mmap(-1, 1 << 20), os.open('/data/file', os.O_RDWR | os.O_CREAT)
@@ -34,55 +34,59 @@ for number in itertools.count(1):
         print('good 0' if os.pread(file, len(written), 0) == written else 'BAD volume')";
 
 #[test]
-fn lost_data_is_noticed() -> Result<()> {
-    with("integrity", TWO, |cluster| {
-        start(cluster, BUSY, json!({ "verify": "contents", "downtimeBudget": "5s" }))?;
-        let (source, target) = nodes(cluster)?;
+fn data_loss_is_detected() -> Result<()> {
+    with_cluster("integrity", TWO_NODES, |cluster| {
+        start(cluster, WRITER_SCRIPT, json!({ "verify": "contents", "downtimeBudget": "5s" }))?;
+        let (source, target) = source_and_target(cluster)?;
         for (point, place) in [
-            (Point::SourceTrackingVolumes, "volume data differs in the MiB at"),
-            (Point::SourceTrackingPages, "the memory of process 1 differs in the MiB at"),
+            (FaultPoint::SourceTrackingVolumes, "volume data differs in the MiB at"),
+            (FaultPoint::SourceTrackingPages, "the memory of process 1 differs in the MiB at"),
         ] {
-            let _loss = cluster.failpoint(&source, point, Action::Fail)?;
-            is_undone(cluster, &migrate_after(cluster, &[], || checks_pass(cluster, 1))?, place)?;
+            let _loss = cluster.failpoint(&source, point, FaultAction::Fail)?;
+            check_rolled_back(
+                cluster,
+                &migrate_after(cluster, &[], || wait_for_self_checks(cluster, 1))?,
+                place,
+            )?;
         }
-        let dropped = migrate_after(cluster, &[], || drop_file_block(cluster, &target))?;
-        is_undone(cluster, &dropped, "file /tmp/still differs in the MiB at 0x200000")?;
+        let dropped = migrate_after(cluster, &[], || zero_file_block(cluster, &target))?;
+        check_rolled_back(cluster, &dropped, "file /tmp/still differs in the MiB at 0x200000")?;
 
         // Without `verify: contents`, the audit alone must repair what the kernel didn't report.
-        let unheard = migrate_after(cluster, &["--verify", "state"], || {
+        let untraced = migrate_after(cluster, &["--verify", "state"], || {
             stop_tracing(cluster, &source)?;
-            checks_pass(cluster, 1)
+            wait_for_self_checks(cluster, 1)
         })?;
-        ensure!(unheard.phase == "cleaned", "{unheard:?}");
-        wait::until("a VolumeTrackingGap event", SOON, || {
+        ensure!(untraced.phase == "cleaned", "{untraced:?}");
+        wait::until("a VolumeTrackingGap event", WAIT_TIMEOUT, || {
             let is_gap =
                 |reason: &str, object: &str| reason == "VolumeTrackingGap" && object.ends_with(&source);
             Ok(cluster.events()?.into_iter().find(|event| is_gap(&event.reason, &event.object)))
         })?;
-        checks_pass(cluster, 1)?;
+        wait_for_self_checks(cluster, 1)?;
 
-        cluster.moved(TASK, &source)?;
+        cluster.migrate_and_wait(TASK, &source)?;
         let flags = ["--mode", "postcopy", "--downtime-budget", "1ms"];
         let fetched = migrate_after(cluster, &flags, || Ok(()))?;
         ensure!(fetched.phase == "cleaned", "{fetched:?}");
-        checks_pass(cluster, 1)
+        wait_for_self_checks(cluster, 1)
     })
 }
 
 #[test]
 fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
-    with("offset", TWO, |cluster| {
+    with_cluster("offset", TWO_NODES, |cluster| {
         start(cluster, include_str!("offset.py"), json!({ "verify": "contents" }))?;
-        cluster.moved(TASK, &nodes(cluster)?.1)?;
-        checks_pass(cluster, 2)?;
+        cluster.migrate_and_wait(TASK, &source_and_target(cluster)?.1)?;
+        wait_for_self_checks(cluster, 2)?;
         cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
         cluster.ctl(&["checkpoint", "restore", "saved", "--wait"])?;
-        checks_pass(cluster, 2)
+        wait_for_self_checks(cluster, 2)
     })
 }
 
 /// Script that maps a sparse memfd privately. Reading the memfd's holes would allocate them.
-const SPARSE: &str = "
+const SPARSE_MEMFD_SCRIPT: &str = "
 import mmap, os, time
 file = os.memfd_create('sparse')
 os.ftruncate(file, 1 << 30), os.pwrite(file, b'file', 5 << 20)
@@ -93,16 +97,16 @@ while True: print('good 0' if is_right() else 'BAD holes'), time.sleep(0.1)";
 
 #[test]
 fn verification_leaves_holes_unallocated() -> Result<()> {
-    with("sparse", TWO, |cluster| {
-        start(cluster, SPARSE, json!({ "verify": "contents" }))?;
-        cluster.moved(TASK, &nodes(cluster)?.1)?;
-        checks_pass(cluster, 1)
+    with_cluster("sparse", TWO_NODES, |cluster| {
+        start(cluster, SPARSE_MEMFD_SCRIPT, json!({ "verify": "contents" }))?;
+        cluster.migrate_and_wait(TASK, &source_and_target(cluster)?.1)?;
+        wait_for_self_checks(cluster, 1)
     })
 }
 
 /// Script that sets a timer slack, which CRIU loses, and opens a connection, which every checkpoint restore
 /// closes. The closed connection must not count as a difference.
-const TUNED: &str = "
+const TIMER_SLACK_SCRIPT: &str = "
 import ctypes, socket, time
 ctypes.CDLL(None).prctl(29, 1234)
 server = socket.create_server(('', 7000))
@@ -111,22 +115,22 @@ served = server.accept()[0]
 while True: print('good 0' if ctypes.CDLL(None).prctl(30) == 1234 else 'BAD slack'), time.sleep(0.1)";
 
 #[test]
-fn a_restored_checkpoint_is_verified() -> Result<()> {
-    with("restored", Size { schedulers: 1, nodes: 1 }, |cluster| {
-        start(cluster, TUNED, json!({}))?;
-        let node = cluster.running(TASK)?.node;
+fn restored_checkpoint_is_verified() -> Result<()> {
+    with_cluster("restored", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        start(cluster, TIMER_SLACK_SCRIPT, json!({}))?;
+        let node = cluster.wait_running(TASK)?.node;
         cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
         // The failpoint keeps the first attempt from restoring the timer slack. The second attempt succeeds.
-        let _loss = cluster.failpoint(&node, Point::TargetCarrying, Action::Fail)?;
+        let _loss = cluster.failpoint(&node, FaultPoint::TargetCarrying, FaultAction::Fail)?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "saved"])?;
-        wait::until("the restore", SOON, || {
+        wait::until("the restore", WAIT_TIMEOUT, || {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "Restored"))
         })?;
         ensure!(
             cluster.log(&node)?.contains("would change the task: tuning of process 1"),
             "the restored state wasn't verified"
         );
-        checks_pass(cluster, 1)
+        wait_for_self_checks(cluster, 1)
     })
 }
 
@@ -159,21 +163,20 @@ fn campaign_sqlite_with_contents_verified() -> Result<()> {
 fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), verify: &str) -> Result<()> {
     let migrations =
         std::env::var("DRAY_CAMPAIGN_MIGRATIONS").map_or(Ok(migrations), |count| count.parse())?;
-    with(name, TWO, |cluster| {
+    with_cluster(name, TWO_NODES, |cluster| {
         start(cluster, program, json!({ "verify": verify }))?;
         let mut freezes_ms = Vec::new();
         for number in 1..=migrations {
-            let migrated =
-                cluster.moved(TASK, &nodes(cluster)?.1).and_then(|done| log(cluster).map(|_| done));
+            let migrated = cluster
+                .migrate_and_wait(TASK, &source_and_target(cluster)?.1)
+                .and_then(|done| checked_log(cluster).map(|_| done));
             freezes_ms.push(migrated.with_context(|| format!("migration {number}"))?.freeze_us / 1000);
         }
         freezes_ms.sort_unstable();
         let gaps = cluster.events()?.iter().filter(|event| event.reason == "VolumeTrackingGap").count();
         let median = freezes_ms.get(migrations / 2).context("no migrations")?;
-        println!(
-            "{name}: {migrations} migrations, median freeze {median} ms, {gaps} tracking gap events"
-        );
-        checks_pass(cluster, writers)
+        println!("{name}: {migrations} migrations, median freeze {median} ms, {gaps} tracking gap events");
+        wait_for_self_checks(cluster, writers)
     })
 }
 
@@ -189,19 +192,19 @@ fn start(cluster: &Cluster, program: &str, migration: serde_json::Value) -> Resu
     let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "subject" }, "spec": spec });
     cluster.import("python")?;
     cluster.apply(&manifest.to_string())?;
-    cluster.running(TASK)?;
-    checks_pass(cluster, 1)
+    cluster.wait_running(TASK)?;
+    wait_for_self_checks(cluster, 1)
 }
 
 /// Returns the task's node and the other node.
-fn nodes(cluster: &Cluster) -> Result<(String, String)> {
-    let source = cluster.running(TASK)?.node;
+fn source_and_target(cluster: &Cluster) -> Result<(String, String)> {
+    let source = cluster.wait_running(TASK)?.node;
     let target = cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
     Ok((source, target))
 }
 
 /// Returns the task's log, or an error if the log contains anything but passed self-checks.
-fn log(cluster: &Cluster) -> Result<String> {
+fn checked_log(cluster: &Cluster) -> Result<String> {
     let log = cluster.ctl(&["logs", TASK])?;
     let complaints: Vec<_> = log.lines().filter(|line| !line.starts_with("good ")).collect();
     ensure!(complaints.is_empty(), "the script reported: {}", complaints.join("\n"));
@@ -209,14 +212,14 @@ fn log(cluster: &Cluster) -> Result<String> {
 }
 
 /// Waits until each writer has passed a self-check that started after this call.
-fn checks_pass(cluster: &Cluster, writers: u32) -> Result<()> {
-    let before = log(cluster)?.len();
-    wait::until("the writers' checks", SOON, || {
+fn wait_for_self_checks(cluster: &Cluster, writers: u32) -> Result<()> {
+    let before = checked_log(cluster)?.len();
+    wait::until("the writers' checks", WAIT_TIMEOUT, || {
         let log = cluster.ctl(&["logs", TASK])?;
         let has_passed = |writer| log[before..].matches(&format!("good {writer}")).count() >= 2;
         Ok(((0..writers).all(has_passed) || log.contains("BAD")).then_some(()))
     })?;
-    log(cluster).map(drop)
+    checked_log(cluster).map(drop)
 }
 
 /// Migrates the task, running `action` between the last pre-copy round and the freeze.
@@ -225,24 +228,27 @@ fn migrate_after(
     flags: &[&str],
     action: impl FnOnce() -> Result<()>,
 ) -> Result<Migration> {
-    let (source, target) = nodes(cluster)?;
-    let pause = cluster.failpoint(&source, Point::SourceConverged, Action::Pause)?;
+    let (source, target) = source_and_target(cluster)?;
+    let pause = cluster.failpoint(&source, FaultPoint::SourceConverged, FaultAction::Pause)?;
     let name = cluster.migrate_with(TASK, &target, flags)?;
-    pause.reached()?;
+    pause.wait_reached()?;
     action()?;
     drop(pause);
-    cluster.migration_over(&name)
+    cluster.wait_for_migration(&name)
 }
 
-fn is_undone(cluster: &Cluster, migration: &Migration, place: &str) -> Result<()> {
-    ensure!(migration.failure.contains(&format!("content verification failed: {place}")), "{migration:?}");
-    ensure!(cluster.running(TASK)?.node == migration.source, "{} wasn't rolled back", migration.name);
-    checks_pass(cluster, 1)
+fn check_rolled_back(cluster: &Cluster, migration: &Migration, difference: &str) -> Result<()> {
+    ensure!(
+        migration.failure.contains(&format!("content verification failed: {difference}")),
+        "{migration:?}"
+    );
+    ensure!(cluster.wait_running(TASK)?.node == migration.source, "{} wasn't rolled back", migration.name);
+    wait_for_self_checks(cluster, 1)
 }
 
 /// Zeroes one block of a file that the target has already received, and that the source won't send again.
-fn drop_file_block(cluster: &Cluster, target: &str) -> Result<()> {
-    let file = wait::until("the file on the target", SOON, || {
+fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
+    let file = wait::until("the file on the target", WAIT_TIMEOUT, || {
         let containers = fs::read_dir(cluster.data_dir(target)?.join("containers"))?.flatten();
         let mut files = containers.map(|container| container.path().join("writable/upper/tmp/still"));
         Ok(files.find(|file| fs::read(file).is_ok_and(|content| content.last() == Some(&b's'))))

@@ -1,8 +1,8 @@
 //! Block I/O limits of volumes.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::faults::{Action, Point};
-use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::wait;
 use rustix::fs::{major, minor};
 use std::os::unix::fs::MetadataExt;
@@ -29,7 +29,7 @@ const TASK: &str = "slow-0";
 const LIMITS: &[&str] = &["2097152", "1048576", "200", "100"];
 
 /// Waits until the task's cgroup has exactly `limits` for each volume's device.
-fn kernel_has(cluster: &Cluster, limits: &[&str]) -> Result<()> {
+fn wait_for_io_limits(cluster: &Cluster, limits: &[&str]) -> Result<()> {
     const FILES: [&str; 5] = [
         "blkio.throttle.read_bps_device",
         "blkio.throttle.write_bps_device",
@@ -37,7 +37,7 @@ fn kernel_has(cluster: &Cluster, limits: &[&str]) -> Result<()> {
         "blkio.throttle.write_iops_device",
         "io.max",
     ];
-    wait::settled("the I/O limits to be applied", Duration::from_secs(60), || {
+    wait::until_ok("the I/O limits to be applied", Duration::from_secs(60), || {
         let files = cluster.cgroup_files(TASK, "blkio", &FILES)?;
         let pid = cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
         for volume in ["a", "b"] {
@@ -48,25 +48,29 @@ fn kernel_has(cluster: &Cluster, limits: &[&str]) -> Result<()> {
                 files.iter().flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix(&device));
             let found =
                 lines.flat_map(|line| line.split([' ', '='])).filter(|word| word.parse::<u64>().is_ok());
-            ensure!(found.eq(limits.iter().copied()), "wrong limits for volume {volume} on device {device}: {files:?}");
+            ensure!(
+                found.eq(limits.iter().copied()),
+                "wrong limits for volume {volume} on device {device}: {files:?}"
+            );
         }
         Ok(())
     })
 }
 
 #[test]
-fn limits_come_back_after_everything_that_lifts_them() -> Result<()> {
-    with("io", Size { schedulers: 1, nodes: 2 }, |cluster| {
+fn io_limits_are_restored_after_every_freeze() -> Result<()> {
+    with_cluster("io", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(MANIFEST)?;
-        let source = cluster.running(TASK)?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
-        kernel_has(cluster, LIMITS)?;
+        let source = cluster.wait_running(TASK)?.node;
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
+        wait_for_io_limits(cluster, LIMITS)?;
 
-        let failure = cluster.failpoint(&source, Point::SourceFrozen, Action::Fail)?;
-        ensure!(cluster.migration_over(&cluster.migrate(TASK, &target)?)?.phase == "aborted");
+        let failure = cluster.failpoint(&source, FaultPoint::SourceFrozen, FaultAction::Fail)?;
+        ensure!(cluster.wait_for_migration(&cluster.migrate(TASK, &target)?)?.phase == "aborted");
         drop(failure);
-        kernel_has(cluster, LIMITS)?;
+        wait_for_io_limits(cluster, LIMITS)?;
 
         for verb in [
             &["pause", TASK][..],
@@ -77,11 +81,11 @@ fn limits_come_back_after_everything_that_lifts_them() -> Result<()> {
             if verb[0] == "pause" {
                 cluster.ctl(&["unpause", TASK])?;
             }
-            kernel_has(cluster, LIMITS).with_context(|| verb.join(" "))?;
+            wait_for_io_limits(cluster, LIMITS).with_context(|| verb.join(" "))?;
         }
 
-        cluster.moved(TASK, &target)?;
-        kernel_has(cluster, LIMITS)?;
+        cluster.migrate_and_wait(TASK, &target)?;
+        wait_for_io_limits(cluster, LIMITS)?;
         cluster.ctl(&["delete", "workload", "slow"]).map(drop)
     })
 }

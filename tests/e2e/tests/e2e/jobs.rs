@@ -1,15 +1,15 @@
 //! Jobs (node loss, migration), cron jobs, `clusterctl run`, and daemon workloads.
 
-use crate::THREE;
+use crate::THREE_MACHINES;
 use anyhow::{Context as _, Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time until a dead node is marked lost and its tasks run on another node.
-const FAILOVER: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the manifest of a job that runs `script` in `completions` parallel tasks.
 fn job(name: &str, completions: u32, script: &str) -> String {
@@ -29,12 +29,12 @@ fn delete(cluster: &Cluster, name: &str) -> Result<()> {
 
 /// The first task exits immediately. The second is still running when its node is powered off.
 #[test]
-fn what_has_succeeded_is_not_done_again_because_a_node_was_lost() -> Result<()> {
-    with("job-node-loss", THREE, |cluster| {
+fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
+    with_cluster("job-node-loss", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let script = "echo begun; if [ $(hostname) = sums-1 ]; then sleep 25; fi";
         cluster.apply(&job("sums", 2, script))?;
-        wait::settled("the first task to exit", SOON, || {
+        wait::until_ok("the first task to exit", WAIT_TIMEOUT, || {
             let tasks = progress(cluster)?;
             ensure!(tasks[0].0 == "exited" && tasks[1].0 == "running", "{tasks:?}");
             Ok(())
@@ -44,17 +44,14 @@ fn what_has_succeeded_is_not_done_again_because_a_node_was_lost() -> Result<()> 
         cluster.power_off(&done)?;
         cluster.power_off(&open)?;
         cluster.ctl(&["local", "start", &done])?;
-        wait::settled("the job to succeed", FAILOVER + SOON, || {
+        wait::until_ok("the job to succeed", FAILOVER_TIMEOUT + WAIT_TIMEOUT, || {
             let jobs = cluster.ctl(&["get", "workload", "sums", "--no-headers"])?;
             ensure!(jobs.contains("job,succeeded") && jobs.contains("2/2"), "{jobs}");
             Ok(())
         })?;
         let tasks = progress(cluster)?;
         ensure!(tasks[0] == ("exited".into(), 1, 0), "the first task was run again: {tasks:?}");
-        ensure!(
-            tasks[1] == ("exited".into(), 2, 1),
-            "the second task should have restarted once: {tasks:?}"
-        );
+        ensure!(tasks[1] == ("exited".into(), 2, 1), "the second task should have restarted once: {tasks:?}");
         let events = cluster.ctl(&["describe", "task", "sums-1"])?;
         ensure!(events.contains("StartedAnew") && events.contains("is lost"), "{events}");
         cluster.up()?;
@@ -64,14 +61,14 @@ fn what_has_succeeded_is_not_done_again_because_a_node_was_lost() -> Result<()> 
 
 /// The shell keeps its count only in memory, so a restart would show in the log.
 #[test]
-fn a_job_that_moves_is_the_same_job() -> Result<()> {
-    with("job-moves", THREE, |cluster| {
+fn migrated_job_keeps_its_progress() -> Result<()> {
+    with_cluster("job-moves", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let count = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done";
         cluster.apply(&job("count", 1, count))?;
-        let home = cluster.running("count-0")?.node;
+        let home = cluster.wait_running("count-0")?.node;
         let target = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
-        cluster.moved("count-0", &target)?;
+        cluster.migrate_and_wait("count-0", &target)?;
         cluster.ctl(&["rollout", "status", "count", "--timeout", "30s"])?;
         let printed = cluster.ctl(&["logs", "count-0"])?;
         let expected: String = (1..=60).map(|n| format!("{n}\n")).collect();
@@ -84,8 +81,8 @@ fn a_job_that_moves_is_the_same_job() -> Result<()> {
 
 /// Each run appends a line to the same volume. The third run fails and prints a reason.
 #[test]
-fn a_schedule_runs_again_and_again_with_the_same_volume() -> Result<()> {
-    with("schedule", THREE, |cluster| {
+fn cron_runs_share_a_volume() -> Result<()> {
+    with_cluster("schedule", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        image:";
         let script = "echo run >> /data/runs; [ $(wc -l < /data/runs) -lt 3 ] || { echo enough; exit 7; }";
@@ -94,7 +91,7 @@ fn a_schedule_runs_again_and_again_with_the_same_volume() -> Result<()> {
             .replace("image:", volumes)
             .replace("backoffMax: 2s", "backoffMax: 2s, mode: never");
         cluster.apply(&manifest)?;
-        wait::settled("the third run to fail", SOON, || {
+        wait::until_ok("the third run to fail", WAIT_TIMEOUT, || {
             let runs = cluster.ctl(&["rollout", "history", "tick"])?;
             ensure!(runs.matches("succeeded").count() == 2 && runs.contains("| enough"), "{runs}");
             Ok(())
@@ -104,22 +101,25 @@ fn a_schedule_runs_again_and_again_with_the_same_volume() -> Result<()> {
 }
 
 #[test]
-fn run_is_attached_to_the_container_and_exits_as_it_does() -> Result<()> {
-    with("run", THREE, |cluster| {
+fn run_attaches_and_returns_exit_code() -> Result<()> {
+    with_cluster("run", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let run = |arguments: &[&str], input: &[u8]| -> Result<(Option<i32>, String, String)> {
             let done = cluster.ctl_output(&[&["run"], arguments].concat(), input)?;
             let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
             Ok((done.status.code(), text(done.stdout), text(done.stderr)))
         };
-        let (code, printed, said) =
+        let (code, printed, stderr) =
             run(&["--rm", "-e", "A=b", "busybox:1", "sh", "-c", "echo $A; exit 3"], b"")?;
-        ensure!((code, printed.as_str()) == (Some(3), "b\n"), "{code:?} {printed} {said}");
-        let (code, printed, said) = run(&["-i", "busybox:1", "sh"], b"echo $((6*7))\n")?;
-        ensure!((code, printed.as_str()) == (Some(0), "42\n"), "{code:?} {printed} {said}");
-        let (code, _, said) = run(&["--rm", "busybox:1", "nothing"], b"")?;
-        ensure!(code == Some(125) && said.contains("command not found in image: nothing"), "{code:?} {said}");
-        wait::settled("all tasks to be removed", SOON, || {
+        ensure!((code, printed.as_str()) == (Some(3), "b\n"), "{code:?} {printed} {stderr}");
+        let (code, printed, stderr) = run(&["-i", "busybox:1", "sh"], b"echo $((6*7))\n")?;
+        ensure!((code, printed.as_str()) == (Some(0), "42\n"), "{code:?} {printed} {stderr}");
+        let (code, _, stderr) = run(&["--rm", "busybox:1", "nothing"], b"")?;
+        ensure!(
+            code == Some(125) && stderr.contains("command not found in image: nothing"),
+            "{code:?} {stderr}"
+        );
+        wait::until_ok("all tasks to be removed", WAIT_TIMEOUT, || {
             let left = cluster.tasks()?;
             ensure!(left.is_empty(), "{left:?}");
             Ok(())
@@ -129,12 +129,12 @@ fn run_is_attached_to_the_container_and_exits_as_it_does() -> Result<()> {
 
 /// A daemon's tasks stay on their nodes even when the nodes are drained.
 #[test]
-fn a_daemon_is_on_every_node() -> Result<()> {
-    with("daemon", THREE, |cluster| {
+fn daemon_runs_on_every_node() -> Result<()> {
+    with_cluster("daemon", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let script = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
         let manifest = shell("watch", 1, script).replace("type: service", "type: daemon");
-        cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "30s"], manifest.as_bytes())?;
+        cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "30s"], manifest.as_bytes())?;
         let mut nodes: Vec<String> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
         nodes.sort();
         ensure!(nodes == cluster.node_names(), "{nodes:?}");

@@ -1,34 +1,34 @@
 //! The basic workload lifecycle (apply, exec, logs, scale, update, delete), and restarts of containers that
 //! exit.
 
-use crate::THREE;
+use crate::THREE_MACHINES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::manifest::{COUNT, shell};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_workload_from_apply_to_delete() -> Result<()> {
-    with("lifecycle", THREE, |cluster| {
+fn workload_from_apply_to_delete() -> Result<()> {
+    with_cluster("lifecycle", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        let manifest = shell("counter", 1, COUNT);
+        let manifest = shell("counter", 1, COUNTER_SCRIPT);
         cluster.apply(&manifest)?;
-        cluster.running("counter-0")?;
-        let again = cluster.ctl_with(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
+        cluster.wait_running("counter-0")?;
+        let again = cluster.ctl_with_stdin(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
         ensure!(again.contains("unchanged"), "the second apply should change nothing: {again:?}");
-        exec(cluster)?;
-        scale(cluster)?;
-        a_new_revision(cluster)?;
+        check_exec(cluster)?;
+        check_scale(cluster)?;
+        check_new_revision(cluster)?;
         cluster.ctl(&["delete", "workload", "counter", "--wait", "--timeout", "30s"])?;
         ensure!(cluster.tasks()?.is_empty(), "tasks remain after the workload was deleted");
         Ok(())
     })
 }
 
-fn exec(cluster: &Cluster) -> Result<()> {
+fn check_exec(cluster: &Cluster) -> Result<()> {
     let run = |command: &[&str], input: &[u8]| {
         let arguments = [&["exec", "-i", "counter-0", "--"], command].concat();
         cluster.ctl_output(&arguments, input)
@@ -43,12 +43,13 @@ fn exec(cluster: &Cluster) -> Result<()> {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines.first() == Some(&"counter-0"), "{text:?}");
-    let processes: u32 = lines.last().and_then(|n| n.parse().ok()).context("no process count in the output")?;
+    let processes: u32 =
+        lines.last().and_then(|n| n.parse().ok()).context("no process count in the output")?;
     ensure!(processes < 10, "the command sees {processes} processes, more than the container has");
     Ok(())
 }
 
-fn scale(cluster: &Cluster) -> Result<()> {
+fn check_scale(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["scale", "workload", "counter", "--replicas", "5", "--wait", "--timeout", "30s"])?;
     cluster.audit().context("five replicas")?;
     let nodes: std::collections::BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
@@ -59,13 +60,13 @@ fn scale(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_new_revision(cluster: &Cluster) -> Result<()> {
-    let script = COUNT.replace("echo count", "echo again");
-    cluster.ctl_with(
+fn check_new_revision(cluster: &Cluster) -> Result<()> {
+    let script = COUNTER_SCRIPT.replace("echo count", "echo again");
+    cluster.ctl_with_stdin(
         &["apply", "-f", "-", "--wait", "--timeout", "30s"],
         shell("counter", 2, &script).as_bytes(),
     )?;
-    wait::settled("log lines from the new revision", SOON, || {
+    wait::until_ok("log lines from the new revision", WAIT_TIMEOUT, || {
         for task in cluster.tasks()? {
             let log = cluster.ctl(&["logs", &task.name, "--tail", "1"])?;
             ensure!(log.starts_with("again "), "{}: {log:?}", task.name);
@@ -75,37 +76,37 @@ fn a_new_revision(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn containers_that_end_are_restarted_ever_more_slowly() -> Result<()> {
-    with("restarts", THREE, |cluster| {
+fn exited_containers_restart_with_backoff() -> Result<()> {
+    with_cluster("restarts", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("fails", 1, "echo here; exit 3"))?;
-        wait::settled("three restarts", SOON, || {
+        wait::until_ok("three restarts", WAIT_TIMEOUT, || {
             let task = cluster.task("fails-0")?;
             ensure!(task.restarts >= 3, "{task:?}");
             let code = task.last_exit.as_ref().map(|exit| exit.code);
             ensure!(code == Some(3), "{task:?}");
             Ok(())
         })?;
-        wait::settled("the backOff phase to be reported", SOON, || {
+        wait::until_ok("the backOff phase to be reported", WAIT_TIMEOUT, || {
             let task = cluster.task("fails-0")?;
             ensure!(task.phase == "backOff", "{task:?}");
             Ok(())
         })?;
         let log = cluster.ctl(&["logs", "fails-0"])?;
         ensure!(log.contains("here"), "unexpected log: {log:?}");
-        killed_for_memory(cluster)?;
+        check_oom_kill(cluster)?;
         cluster.ctl(&["delete", "workload", "fails", "hog", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
 /// A container can exit before its agent has reported it as running.
 #[test]
-fn containers_that_end_at_once_are_restarted_and_can_be_deleted() -> Result<()> {
-    with("brief", THREE, |cluster| {
+fn short_lived_containers_restart_and_can_be_deleted() -> Result<()> {
+    with_cluster("brief", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let brief = shell("brief", 6, "exit 1");
         cluster.apply(&brief.replace("backoff: 200ms, backoffMax: 2s", "backoff: 10ms, backoffMax: 10ms"))?;
-        wait::settled("every task to restart ten times", SOON, || {
+        wait::until_ok("every task to restart ten times", WAIT_TIMEOUT, || {
             for task in cluster.tasks()? {
                 ensure!(task.restarts >= 10, "{task:?}");
             }
@@ -116,9 +117,9 @@ fn containers_that_end_at_once_are_restarted_and_can_be_deleted() -> Result<()> 
 }
 
 /// Checks that a container over its memory limit is killed and reported as OOM-killed.
-fn killed_for_memory(cluster: &Cluster) -> Result<()> {
+fn check_oom_kill(cluster: &Cluster) -> Result<()> {
     cluster.apply(&shell("hog", 1, "head -c 200m /dev/zero | tail; echo survived"))?;
-    wait::settled("the hog to be killed", SOON, || {
+    wait::until_ok("the hog to be killed", WAIT_TIMEOUT, || {
         let task = cluster.task("hog-0")?;
         ensure!(task.last_exit.as_ref().is_some_and(|exit| exit.oom_killed), "{task:?}");
         Ok(())

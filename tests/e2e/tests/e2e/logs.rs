@@ -1,11 +1,11 @@
 //! A task's log has every line exactly once and in order across migrations, and so does the output of
 //! `logs -f`.
 
-use crate::THREE;
+use crate::THREE_MACHINES;
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::cluster::faults::{Action, Point};
-use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::manifest::{COUNT, shell};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -14,15 +14,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-const PATIENT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that prints thousands of numbered lines per second. Its last line is almost always unterminated.
-const FAST: &str = "trap 'exit 1' TERM; n=0; while true; do i=0; \
+const FAST_LOGGER_SCRIPT: &str = "trap 'exit 1' TERM; n=0; while true; do i=0; \
     while [ $i -lt 50 ]; do i=$((i+1)); n=$((n+1)); echo line $n; done; \
     n=$((n+1)); echo -n 'line '; sleep 0.01; echo $n; done";
 
 /// Checks that the lines are numbered consecutively from 1, and returns the last number.
-fn count<'l>(lines: impl Iterator<Item = &'l str>) -> Result<u64> {
+fn check_sequence<'l>(lines: impl Iterator<Item = &'l str>) -> Result<u64> {
     lines.zip(1..).try_fold(0, |_, (line, number)| {
         ensure!(line == format!("line {number}"), "{line:?} instead of line {number}");
         Ok(number)
@@ -30,25 +30,27 @@ fn count<'l>(lines: impl Iterator<Item = &'l str>) -> Result<u64> {
 }
 
 /// Checks that the task's log has no gaps, and returns its last line number.
-fn counted(cluster: &Cluster) -> Result<u64> {
-    count(cluster.ctl(&["logs", "fast-0"])?.lines())
+fn last_line_number(cluster: &Cluster) -> Result<u64> {
+    check_sequence(cluster.ctl(&["logs", "fast-0"])?.lines())
 }
 
 /// Waits until the task has logged over 500 more lines, and returns the last line number.
-fn goes_on(cluster: &Cluster) -> Result<u64> {
-    let before = counted(cluster)?;
-    wait::until("the task to log more lines", PATIENT, || Ok(Some(counted(cluster)?).filter(|now| *now > before + 500)))
+fn wait_for_more_lines(cluster: &Cluster) -> Result<u64> {
+    let before = last_line_number(cluster)?;
+    wait::until("the task to log more lines", WAIT_TIMEOUT, || {
+        Ok(Some(last_line_number(cluster)?).filter(|now| *now > before + 500))
+    })
 }
 
 /// A running `logs -f`, whose output is checked for gaps and duplicates.
-struct Following {
+struct LogFollower {
     child: Child,
     seen: Arc<AtomicU64>,
     reader: JoinHandle<Result<()>>,
 }
 
-impl Following {
-    fn start(cluster: &Cluster) -> Result<Following> {
+impl LogFollower {
+    fn start(cluster: &Cluster) -> Result<LogFollower> {
         let mut child = cluster.command(&["logs", "-f", "fast-0"])?.stderr(Stdio::null()).spawn()?;
         let stdout = child.stdout.take().context("stdout isn't piped")?;
         let seen = Arc::new(AtomicU64::new(0));
@@ -56,54 +58,57 @@ impl Following {
         let reader = std::thread::spawn(move || {
             for (line, number) in BufReader::new(stdout).lines().zip(1..) {
                 let line = line?;
-                ensure!(line == format!("line {number}"), "`logs -f` printed {line:?} instead of line {number}");
+                ensure!(
+                    line == format!("line {number}"),
+                    "`logs -f` printed {line:?} instead of line {number}"
+                );
                 last.store(number, Ordering::Relaxed);
             }
             Ok(())
         });
-        Ok(Following { child, seen, reader })
+        Ok(LogFollower { child, seen, reader })
     }
 
     /// Waits until the follower has seen line `number`, then stops it.
-    fn end(mut self, number: u64) -> Result<()> {
-        let comes = wait::until("the log follower to catch up", PATIENT, || {
+    fn stop_at(mut self, number: u64) -> Result<()> {
+        let caught_up = wait::until("the log follower to catch up", WAIT_TIMEOUT, || {
             let is_there = self.seen.load(Ordering::Relaxed) >= number;
             Ok((is_there || self.reader.is_finished()).then_some(()))
         });
         self.child.kill()?;
         self.child.wait()?;
         self.reader.join().map_err(|_| anyhow!("the reader panicked"))??;
-        comes
+        caught_up
     }
 }
 
 #[test]
-fn every_line_is_there_once_after_two_moves() -> Result<()> {
-    with("logs", THREE, |cluster| {
+fn migrations_keep_every_line_exactly_once() -> Result<()> {
+    with_cluster("logs", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&shell("fast", 1, FAST))?;
-        let home = cluster.running("fast-0")?.node;
-        let following = Following::start(cluster)?;
-        goes_on(cluster)?;
+        cluster.apply(&shell("fast", 1, FAST_LOGGER_SCRIPT))?;
+        let home = cluster.wait_running("fast-0")?.node;
+        let following = LogFollower::start(cluster)?;
+        wait_for_more_lines(cluster)?;
         let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
         for target in &others {
-            cluster.moved("fast-0", target)?;
-            goes_on(cluster).with_context(|| format!("on {target}"))?;
+            cluster.migrate_and_wait("fast-0", target)?;
+            wait_for_more_lines(cluster).with_context(|| format!("on {target}"))?;
         }
-        let failing = cluster.failpoint(&home, Point::TargetRestored, Action::Fail)?;
-        let aborted = cluster.migration_over(&cluster.migrate("fast-0", &home)?)?;
+        let failing = cluster.failpoint(&home, FaultPoint::TargetRestored, FaultAction::Fail)?;
+        let aborted = cluster.wait_for_migration(&cluster.migrate("fast-0", &home)?)?;
         ensure!(aborted.phase == "aborted", "{aborted:?}");
         drop(failing);
-        only_the_log_goes_before_the_freeze(cluster, &home)?;
-        let last = goes_on(cluster)?;
-        following.end(last)?;
-        the_last_lines(cluster)?;
-        the_log_before_a_restart(cluster, &others[0])
+        check_stopcopy_sends_log_early(cluster, &home)?;
+        let last = wait_for_more_lines(cluster)?;
+        following.stop_at(last)?;
+        check_tail(cluster)?;
+        check_previous_log(cluster, &others[0])
     })
 }
 
 /// Checks that a stop-and-copy migration, which pre-copies nothing else, sends the log before the freeze.
-fn only_the_log_goes_before_the_freeze(cluster: &Cluster, target: &str) -> Result<()> {
+fn check_stopcopy_sends_log_early(cluster: &Cluster, target: &str) -> Result<()> {
     let printed = cluster.ctl(&["logs", "fast-0"])?.len() as u64;
     cluster.ctl(&["migrate", "fast-0", "--to", target, "--mode", "stopcopy", "--wait"])?;
     let migration = cluster.migrations()?.pop().context("no migration found")?;
@@ -113,7 +118,7 @@ fn only_the_log_goes_before_the_freeze(cluster: &Cluster, target: &str) -> Resul
 }
 
 /// Checks that `--tail` and `--timestamps` work on lines that were logged on different nodes.
-fn the_last_lines(cluster: &Cluster) -> Result<()> {
+fn check_tail(cluster: &Cluster) -> Result<()> {
     let tail = cluster.ctl(&["logs", "fast-0", "--tail", "2000", "--timestamps"])?;
     let lines: Vec<_> =
         tail.lines().map(|line| line.split_once(" line ")).collect::<Option<_>>().context(tail.clone())?;
@@ -125,11 +130,11 @@ fn the_last_lines(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn the_log_before_a_restart(cluster: &Cluster, target: &str) -> Result<()> {
-    let least = counted(cluster)?;
+fn check_previous_log(cluster: &Cluster, target: &str) -> Result<()> {
+    let least = last_line_number(cluster)?;
     // All processes die with PID 1, possibly before `kill` exits, so ignore the result.
     let _killed = cluster.ctl(&["exec", "fast-0", "--", "kill", "-TERM", "1"]);
-    wait::settled("the task to restart", PATIENT, || {
+    wait::until_ok("the task to restart", WAIT_TIMEOUT, || {
         let task = cluster.task("fast-0")?;
         ensure!(task.restarts == 1 && task.phase == "running", "{task:?}");
         Ok(())
@@ -138,19 +143,22 @@ fn the_log_before_a_restart(cluster: &Cluster, target: &str) -> Result<()> {
     let before = previous()?;
     // The last line may have no number.
     let ended = before.rsplit_once("line ").map_or("", |(ended, _)| ended);
-    ensure!(count(ended.lines())? + 1 >= least, "the previous log should have at least {least} lines");
-    cluster.moved("fast-0", target)?;
+    ensure!(
+        check_sequence(ended.lines())? + 1 >= least,
+        "the previous log should have at least {least} lines"
+    );
+    cluster.migrate_and_wait("fast-0", target)?;
     ensure!(previous()? == before, "the previous log changed during migration");
-    goes_on(cluster).map(drop)
+    wait_for_more_lines(cluster).map(drop)
 }
 
 #[test]
-fn whoever_follows_a_task_that_ends_comes_to_an_end() -> Result<()> {
-    with("logs-end", THREE, |cluster| {
+fn follow_stops_when_task_exits() -> Result<()> {
+    with_cluster("logs-end", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let brief = shell("brief", 1, "echo one; sleep 1; echo two");
         cluster.apply(&brief.replace("restart: {", "restart: { mode: never,"))?;
-        wait::until("the task's log", PATIENT, || cluster.ctl(&["logs", "brief-0"]).map(Some))?;
+        wait::until("the task's log", WAIT_TIMEOUT, || cluster.ctl(&["logs", "brief-0"]).map(Some))?;
         let followed = cluster.ctl(&["logs", "-f", "brief-0"])?;
         ensure!(followed == "one\ntwo\n", "{followed:?}");
         cluster.ctl(&["delete", "workload", "brief", "--wait", "--timeout", "30s"]).map(drop)
@@ -158,14 +166,14 @@ fn whoever_follows_a_task_that_ends_comes_to_an_end() -> Result<()> {
 }
 
 #[test]
-fn a_checkpoint_has_the_log() -> Result<()> {
-    with("logs-kept", THREE, |cluster| {
+fn checkpoint_includes_log() -> Result<()> {
+    with_cluster("logs-kept", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&shell("counter", 1, COUNT))?;
-        cluster.running("counter-0")?;
+        cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
+        cluster.wait_running("counter-0")?;
         let log = |task: &str| cluster.ctl(&["logs", task]);
         let grows = |task: &str, least: usize| {
-            wait::until(&format!("{task} to print"), PATIENT, || {
+            wait::until(&format!("{task} to print"), WAIT_TIMEOUT, || {
                 Ok(Some(log(task)?).filter(|text| text.lines().count() > least))
             })
         };

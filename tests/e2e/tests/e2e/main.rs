@@ -2,51 +2,51 @@
 //! run in parallel. Each test finishes with an audit (every task runs exactly once, and nothing else runs)
 //! and a check for resources leaked on the host.
 
-mod accidents;
 mod balancing;
-mod bounds;
+mod blockers;
 mod bundle;
-mod carried;
 mod checkpoints;
 mod compose;
+mod disk_limits;
 mod encryption;
+mod endpoints;
 mod engine;
-mod everyday;
 mod health;
+mod image_compatibility;
 mod images;
-mod inputs;
 mod integrity;
+mod invalid_input;
 mod io_limits;
 mod jobs;
 mod lifecycle;
 mod logs;
 mod migration;
+mod multi_container;
 mod network;
-mod obstacles;
-mod operating;
+mod operations;
 mod output;
-mod places;
 mod postcopy;
 mod postgres;
 mod precopy;
+mod preserved_state;
 mod read_only;
 mod recovery;
 mod registries;
+mod rollback;
+mod scheduler_data_loss;
 mod secrets;
 mod service_names;
-mod several;
 mod soak;
-mod unwinding;
+mod task_commands;
 mod updates;
-mod verbs;
-mod verified;
+mod verification;
 mod volume_groups;
 mod volumes;
 
-use dray_e2e::cluster::Size;
+use dray_e2e::cluster::ClusterSize;
 
 /// The cluster size of most tests: one scheduler and three nodes.
-const THREE: Size = Size { schedulers: 1, nodes: 3 };
+const THREE_MACHINES: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };
 /// The cluster size of tests in which a scheduler fails, and of all recovery tests, where agents and nodes
 /// fail while three schedulers run.
-const QUORUM: Size = Size { schedulers: 3, nodes: 3 };
+const QUORUM: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };

@@ -1,37 +1,39 @@
 //! `logs` and `exec` deliver a container's output byte for byte.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::io::{Read, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Script that prints a 6 MB line, left unterminated until `/go` exists, then invalid UTF-8 and terminal
 /// escape sequences, with no final newline.
-const PRINTER: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes ü | head -n 3000000 | tr -d '\n'; touch /begun
+const PRINTER_SCRIPT: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes ü | head -n 3000000 | tr -d '\n'; touch /begun
     until [ -e /go ]; do sleep 0.1; done; printf '\377\000\n\033[31mred\033]0;title\007'";
 
 #[test]
-fn logs_and_exec_bring_every_byte() -> Result<()> {
-    with("output", Size { schedulers: 1, nodes: 2 }, |cluster| {
+fn logs_and_exec_deliver_every_byte() -> Result<()> {
+    with_cluster("output", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
         cluster.import("busybox")?;
-        bytes_of_a_log(cluster)?;
-        log_between_restarts(cluster)?;
+        check_log_bytes(cluster)?;
+        check_logs_during_restarts(cluster)?;
         cluster.apply(&shell("box", 1, "exec sleep 9999").replace("pids: 32", "pids: 200"))?;
-        let node = cluster.running("box-0")?.node;
-        execs_hold_no_threads(cluster, &node)?;
-        exec_with_something_left(cluster)?;
+        let node = cluster.wait_running("box-0")?.node;
+        check_execs_hold_no_threads(cluster, &node)?;
+        check_exec_with_background_process(cluster)?;
         cluster.ctl(&["migrate", "box-0", "--wait"]).map(drop)
     })
 }
 
-fn bytes_of_a_log(cluster: &Cluster) -> Result<()> {
-    cluster.apply(&shell("say", 1, PRINTER).replace("restart: {", "restart: { mode: never,"))?;
-    wait::settled("the long line", SOON, || cluster.ctl(&["exec", "say-0", "ls", "/begun"]).map(drop))?;
+fn check_log_bytes(cluster: &Cluster) -> Result<()> {
+    cluster.apply(&shell("say", 1, PRINTER_SCRIPT).replace("restart: {", "restart: { mode: never,"))?;
+    wait::until_ok("the long line", WAIT_TIMEOUT, || {
+        cluster.ctl(&["exec", "say-0", "ls", "/begun"]).map(drop)
+    })?;
     cluster.ctl(&["migrate", "say-0", "--wait"])?;
     // The task may exit before the exec command does, so ignore the result.
     let _ended = cluster.ctl(&["exec", "say-0", "touch", "/go"]);
@@ -39,7 +41,10 @@ fn bytes_of_a_log(cluster: &Cluster) -> Result<()> {
     let last = &b"\x1b[31mred\x1b]0;title\x07"[..];
     let all = cluster.ctl_output(&["logs", "-f", "say-0"], b"")?;
     ensure!(all.stderr == b"ERROR\n", "{}", all.stderr.escape_ascii());
-    ensure!(all.stdout == [b"step\n", &long[..], last].concat(), "the log differs from what the task printed");
+    ensure!(
+        all.stdout == [b"step\n", &long[..], last].concat(),
+        "the log differs from what the task printed"
+    );
     let tail = cluster.ctl_output(&["logs", "-l", "app=say", "--tail", "2"], b"")?;
     ensure!(
         tail.stdout == [b"[say-0] ", &long[..], b"[say-0] ", last, b"\n"].concat(),
@@ -56,9 +61,9 @@ fn bytes_of_a_log(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["delete", "workload", "say", "--wait"]).map(drop)
 }
 
-fn log_between_restarts(cluster: &Cluster) -> Result<()> {
+fn check_logs_during_restarts(cluster: &Cluster) -> Result<()> {
     cluster.apply(&shell("loop", 1, "echo again; exit 1").replace("backoffMax: 2s", "backoffMax: 200ms"))?;
-    wait::settled("a restart", SOON, || cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop))?;
+    wait::until_ok("a restart", WAIT_TIMEOUT, || cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop))?;
     for _ in 0..50 {
         cluster.ctl(&["logs", "loop-0"])?;
         cluster.ctl(&["logs", "loop-0", "--previous"])?;
@@ -66,7 +71,7 @@ fn log_between_restarts(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["delete", "workload", "loop", "--wait"]).map(drop)
 }
 
-fn execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
+fn check_execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
     let threads = || anyhow::Ok(std::fs::read_dir(format!("/proc/{}/task", cluster.pid(node)?))?.count());
     let (before, mut execs) = (threads()?, Vec::new());
     for _ in 0..30 {
@@ -80,12 +85,12 @@ fn execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
     execs.iter_mut().try_for_each(|exec| Ok(exec.wait().map(drop)?))
 }
 
-fn exec_with_something_left(cluster: &Cluster) -> Result<()> {
-    for left in ["sleep 300", "yes >&2"] {
-        let script = format!("{left} & head -c 3000000 /dev/zero; exit 7");
+fn check_exec_with_background_process(cluster: &Cluster) -> Result<()> {
+    for background in ["sleep 300", "yes >&2"] {
+        let script = format!("{background} & head -c 3000000 /dev/zero; exit 7");
         let output = cluster.ctl_output(&["exec", "box-0", "--", "sh", "-c", &script], b"")?;
         let got = (output.status.code(), output.stdout.len());
-        ensure!(got == (Some(7), 3_000_000), "with `{left}`: {got:?}");
+        ensure!(got == (Some(7), 3_000_000), "with `{background}`: {got:?}");
     }
     ensure!(
         cluster.ctl(&["exec", "box-0", "ps"])?.contains("sleep 300"),

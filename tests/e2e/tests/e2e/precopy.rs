@@ -1,66 +1,67 @@
 //! Pre-copy migration: memory and files are copied while the task runs. Whatever fails, the task runs exactly
 //! once, its data is intact, and its CPU quota is restored.
 
-use crate::{QUORUM, THREE};
+use crate::{QUORUM, THREE_MACHINES};
 use anyhow::{Context, Result, bail, ensure};
-use dray_e2e::client::Counting;
-use dray_e2e::cluster::faults::{Action, Cut, Point};
-use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::load::Load;
+use dray_e2e::client::CounterClient;
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::load::LoadClient;
 use dray_e2e::manifest::load;
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;
 use std::time::Duration;
 
-const PATIENT: Duration = Duration::from_secs(30);
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const MIGRATION_QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Load arguments: dirty 30 MB/s within 32 of 128 MiB, and write files.
-const BUSY: [&str; 4] = ["--mib=128", "--hot-mib=32", "--rate=30", "--files=/var/load"];
+const BUSY_LOAD: [&str; 4] = ["--mib=128", "--hot-mib=32", "--rate=30", "--files=/var/load"];
 /// Load arguments: dirty 10 MB/s within 8 of 32 MiB, and write files. For failure tests, which need little
 /// memory to copy.
-const STEADY: [&str; 4] = ["--mib=32", "--hot-mib=8", "--rate=10", "--files=/var/load"];
-const POLICY: &str = "{ mode: precopy, timeout: 40s, downtimeBudget: 200ms }";
+const LIGHT_LOAD: [&str; 4] = ["--mib=32", "--hot-mib=8", "--rate=10", "--files=/var/load"];
+const MIGRATION_POLICY: &str = "{ mode: precopy, timeout: 40s, downtimeBudget: 200ms }";
 
 /// Test fixture: a load task on the source node, a target node, and clients on the target and on a third
 /// node.
-pub(crate) struct Scene {
+pub(crate) struct LoadFixture {
     pub(crate) source: String,
     pub(crate) target: String,
     before: Task,
     quota: Vec<String>,
-    pub(crate) load: Load,
-    pub(crate) counting: Counting,
+    pub(crate) load: LoadClient,
+    pub(crate) counting: CounterClient,
 }
 
-impl Scene {
-    pub(crate) fn set(cluster: &Cluster, arguments: &[&str], policy: &str) -> Result<Scene> {
+impl LoadFixture {
+    pub(crate) fn start(cluster: &Cluster, arguments: &[&str], policy: &str) -> Result<LoadFixture> {
         cluster.import_load()?;
         cluster.apply(&load("load", 1, arguments, 320, policy))?;
-        let before = cluster.running("load-0")?;
+        let before = cluster.wait_running("load-0")?;
         let source = before.node.clone();
         let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != source).collect();
         let [target, watcher] = others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
-        let (load, counting) = (cluster.load("load-0", &target)?, cluster.count("load-0", &watcher)?);
-        Ok(Scene { source, target, quota: cluster.cpu_quota("load-0")?, before, load, counting })
+        let (load, counting) =
+            (cluster.load_client("load-0", &target)?, cluster.start_counter("load-0", &watcher)?);
+        Ok(LoadFixture { source, target, quota: cluster.cpu_quota("load-0")?, before, load, counting })
     }
 
-    pub(crate) fn node(&self, side: Side) -> &str {
+    pub(crate) fn node(&self, side: MigrationSide) -> &str {
         match side {
-            Side::Source => &self.source,
-            Side::Target => &self.target,
+            MigrationSide::Source => &self.source,
+            MigrationSide::Target => &self.target,
         }
     }
 
-    pub(crate) fn begin(&self, cluster: &Cluster) -> Result<String> {
+    pub(crate) fn start_migration(&self, cluster: &Cluster) -> Result<String> {
         cluster.migrate("load-0", &self.target)
     }
 
     /// Waits for the migration to finish. Checks that the task runs exactly once on the node that the final
     /// phase implies, without a restart, and with its data and CPU quota intact.
-    pub(crate) fn outcome(&mut self, cluster: &Cluster, name: &str) -> Result<Migration> {
-        let migration = cluster.migration_over(name)?;
-        self.counting.goes_on(PATIENT)?;
-        let task = cluster.running("load-0")?;
+    pub(crate) fn check_outcome(&mut self, cluster: &Cluster, name: &str) -> Result<Migration> {
+        let migration = cluster.wait_for_migration(name)?;
+        self.counting.wait_for_progress(WAIT_TIMEOUT)?;
+        let task = cluster.wait_running("load-0")?;
         let (node, epochs) = match migration.phase.as_str() {
             "cleaned" => (&self.target, 1),
             "aborted" => (&self.source, 0),
@@ -69,7 +70,7 @@ impl Scene {
         ensure!(task.node == *node, "{name} {}, but the task is on {}", migration.phase, task.node);
         ensure!(task.epoch == self.before.epoch + epochs && task.restarts == 0, "{task:?}");
         self.load.check().with_context(|| format!("{name} {}", migration.phase))?;
-        wait::settled("the task's CPU quota to be restored", PATIENT, || {
+        wait::until_ok("the task's CPU quota to be restored", WAIT_TIMEOUT, || {
             let quota = cluster.cpu_quota("load-0")?;
             ensure!(quota == self.quota, "{quota:?} instead of {:?}", self.quota);
             Ok(())
@@ -78,377 +79,411 @@ impl Scene {
         Ok(migration)
     }
 
-    pub(crate) fn end(self) -> Result<()> {
+    pub(crate) fn finish(self) -> Result<()> {
         let tally = self.counting.stop();
-        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "client errors or wrong count: {tally:?}");
+        ensure!(
+            tally.errors.is_empty() && tally.last == tally.requests,
+            "client errors or wrong count: {tally:?}"
+        );
         Ok(())
     }
 }
 
 /// The source or the target node of a migration.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Side {
+pub(crate) enum MigrationSide {
     Source,
     Target,
 }
 
-pub(crate) fn expect(migration: &Migration, phase: &str) -> Result<()> {
+pub(crate) fn expect_phase(migration: &Migration, phase: &str) -> Result<()> {
     ensure!(migration.phase == phase, "{} {}: {}", migration.name, migration.phase, migration.failure);
     Ok(())
 }
 
 #[test]
-fn little_is_left_for_the_freeze() -> Result<()> {
-    with("precopy", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &BUSY, POLICY)?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "cleaned")?;
+fn precopy_leaves_little_for_the_freeze() -> Result<()> {
+    with_cluster("precopy", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, MIGRATION_POLICY)?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "cleaned")?;
         ensure!(!migration.rounds.is_empty(), "no pre-copy rounds: {migration:?}");
         let first = migration.rounds[0].sent_bytes;
         ensure!(first > 128 << 20, "{first} bytes in the first round");
-        ensure!(migration.frozen_bytes < first / 2, "{} bytes sent during the freeze", migration.frozen_bytes);
+        ensure!(
+            migration.frozen_bytes < first / 2,
+            "{} bytes sent during the freeze",
+            migration.frozen_bytes
+        );
         for phase in ["preCopy", "frozen", "committed", "resumed"] {
-            ensure!(migration.history.iter().any(|time| time.phase == phase), "the migration never entered phase {phase}");
+            ensure!(
+                migration.history.iter().any(|time| time.phase == phase),
+                "the migration never entered phase {phase}"
+            );
         }
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn memory_goes_over_several_connections() -> Result<()> {
-    with("connections", THREE, |cluster| {
+fn memory_uses_parallel_streams() -> Result<()> {
+    with_cluster("connections", THREE_MACHINES, |cluster| {
         for node in cluster.node_names() {
             cluster.configure(&node, "[migration]\nconnections = 3\n")?;
         }
         let wide = ["--mib=64", "--hot-mib=16", "--rate=10", "--threads=2", "--processes=2"];
-        let mut scene = Scene::set(cluster, &wide, POLICY)?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "cleaned")?;
-        ensure!(migration.bytes > 128 << 20, "only {} bytes sent for two processes of 64 MiB each", migration.bytes);
+        let mut scene = LoadFixture::start(cluster, &wide, MIGRATION_POLICY)?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "cleaned")?;
+        ensure!(
+            migration.bytes > 128 << 20,
+            "only {} bytes sent for two processes of 64 MiB each",
+            migration.bytes
+        );
         let log = cluster.log(&scene.source)?;
         ensure!(log.contains("a further connection"), "the migration used only one connection");
         for target in [scene.source.clone(), scene.target.clone()] {
-            cluster.moved("load-0", &target)?;
+            cluster.migrate_and_wait("load-0", &target)?;
             scene.load.check().with_context(|| format!("on {target}"))?;
         }
-        scene.end()
+        scene.finish()
     })
 }
 
 /// Pauses a migration at `point`, kills and restarts the agent on `side`, and checks the outcome.
-fn agent_killed_at(cluster: &Cluster, scene: &mut Scene, side: Side, point: Point) -> Result<Migration> {
-    let held = cluster.failpoint(scene.node(side), point, Action::Pause)?;
-    let name = scene.begin(cluster)?;
-    held.reached().with_context(|| format!("{side:?} at {point:?}"))?;
+fn agent_killed_at(
+    cluster: &Cluster,
+    scene: &mut LoadFixture,
+    side: MigrationSide,
+    point: FaultPoint,
+) -> Result<Migration> {
+    let held = cluster.failpoint(scene.node(side), point, FaultAction::Pause)?;
+    let name = scene.start_migration(cluster)?;
+    held.wait_reached().with_context(|| format!("{side:?} at {point:?}"))?;
     cluster.kill(scene.node(side))?;
     // Remove the failpoint, so that the restarted agent doesn't pause.
     drop(held);
     cluster.up()?;
-    scene.outcome(cluster, &name)
+    scene.check_outcome(cluster, &name)
 }
 
 #[test]
-fn an_agent_is_killed_while_memory_goes_over() -> Result<()> {
-    with("killed-copying", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
+fn agent_killed_during_precopy() -> Result<()> {
+    with_cluster("killed-copying", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         for (side, point) in [
-            (Side::Source, Point::SourcePreCopy),
-            (Side::Target, Point::SourcePreCopy),
-            (Side::Target, Point::SourceConverged),
-            (Side::Source, Point::SourceConverged),
+            (MigrationSide::Source, FaultPoint::SourcePreCopy),
+            (MigrationSide::Target, FaultPoint::SourcePreCopy),
+            (MigrationSide::Target, FaultPoint::SourceConverged),
+            (MigrationSide::Source, FaultPoint::SourceConverged),
         ] {
-            let held = cluster.failpoint(&scene.source, point, Action::Pause)?;
-            let name = scene.begin(cluster)?;
-            held.reached().with_context(|| format!("{point:?}"))?;
+            let held = cluster.failpoint(&scene.source, point, FaultAction::Pause)?;
+            let name = scene.start_migration(cluster)?;
+            held.wait_reached().with_context(|| format!("{point:?}"))?;
             cluster.kill(scene.node(side))?;
             drop(held);
             cluster.up()?;
             let migration =
-                scene.outcome(cluster, &name).with_context(|| format!("{side:?} at {point:?}"))?;
-            expect(&migration, "aborted").with_context(|| format!("{side:?} at {point:?}"))?;
+                scene.check_outcome(cluster, &name).with_context(|| format!("{side:?} at {point:?}"))?;
+            expect_phase(&migration, "aborted").with_context(|| format!("{side:?} at {point:?}"))?;
         }
-        cluster.moved("load-0", &scene.target).context("failed to migrate after the agent crashes")?;
+        cluster
+            .migrate_and_wait("load-0", &scene.target)
+            .context("failed to migrate after the agent crashes")?;
         scene.load.check()?;
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn the_sources_agent_is_killed_when_all_is_dumped() -> Result<()> {
-    with("killed-frozen", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
-        let migration = agent_killed_at(cluster, &mut scene, Side::Source, Point::SourceFrozen)?;
-        expect(&migration, "aborted")?;
-        cluster.moved("load-0", &scene.target).context("failed to retry the migration")?;
+fn source_agent_killed_after_dump() -> Result<()> {
+    with_cluster("killed-frozen", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
+        let migration =
+            agent_killed_at(cluster, &mut scene, MigrationSide::Source, FaultPoint::SourceFrozen)?;
+        expect_phase(&migration, "aborted")?;
+        cluster.migrate_and_wait("load-0", &scene.target).context("failed to retry the migration")?;
         scene.load.check()?;
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn the_targets_agent_is_killed_when_all_is_restored() -> Result<()> {
-    with("killed-restored", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
-        let migration = agent_killed_at(cluster, &mut scene, Side::Target, Point::TargetRestored)?;
+fn target_agent_killed_after_restore() -> Result<()> {
+    with_cluster("killed-restored", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
+        let migration =
+            agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetRestored)?;
         if migration.phase == "aborted" {
-            cluster.moved("load-0", &scene.target).context("failed to retry the migration")?;
+            cluster.migrate_and_wait("load-0", &scene.target).context("failed to retry the migration")?;
             scene.load.check()?;
         }
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn the_targets_agent_is_killed_while_memory_is_filled() -> Result<()> {
-    with("killed-filling", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &BUSY, POLICY)?;
-        let migration = agent_killed_at(cluster, &mut scene, Side::Target, Point::TargetFilling)?;
-        expect(&migration, "cleaned")?;
-        cluster.moved("load-0", &scene.source).context("failed to migrate back")?;
+fn target_agent_killed_while_filling_memory() -> Result<()> {
+    with_cluster("killed-filling", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, MIGRATION_POLICY)?;
+        let migration =
+            agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetFilling)?;
+        expect_phase(&migration, "cleaned")?;
+        cluster.migrate_and_wait("load-0", &scene.source).context("failed to migrate back")?;
         scene.load.check()?;
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn the_leader_is_killed_while_memory_goes_over() -> Result<()> {
-    with("leader-copying", QUORUM, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
-        let held = cluster.failpoint(&scene.source, Point::SourcePreCopy, Action::Pause)?;
-        let name = scene.begin(cluster)?;
-        held.reached()?;
+fn leader_killed_during_precopy() -> Result<()> {
+    with_cluster("leader-copying", QUORUM, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
+        let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let name = scene.start_migration(cluster)?;
+        held.wait_reached()?;
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
         cluster.leader_after(&leader)?;
         drop(held);
-        scene.outcome(cluster, &name)?;
+        scene.check_outcome(cluster, &name)?;
         cluster.up()?;
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn the_network_is_cut_while_memory_goes_over() -> Result<()> {
-    with("cut-copying", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, &POLICY.replace("40s", "8s"))?;
-        let held = cluster.failpoint(&scene.source, Point::SourcePreCopy, Action::Pause)?;
-        let name = scene.begin(cluster)?;
-        held.reached()?;
+fn network_partition_during_precopy() -> Result<()> {
+    with_cluster("cut-copying", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, &MIGRATION_POLICY.replace("40s", "8s"))?;
+        let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let name = scene.start_migration(cluster)?;
+        held.wait_reached()?;
         // The partition would also cut off the client on the target, so reconnect from the source.
-        scene.load = cluster.load("load-0", &scene.source)?;
-        let cut = Cut::between(cluster, &scene.target, &scene.source)?;
+        scene.load = cluster.load_client("load-0", &scene.source)?;
+        let cut = Partition::between(cluster, &scene.target, &scene.source)?;
         drop(held);
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "aborted")?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "aborted")?;
         drop(cut);
-        cluster.apply(&load("load", 1, &STEADY, 320, POLICY)).context("failed to raise the migration timeout")?;
-        cluster.moved("load-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .apply(&load("load", 1, &LIGHT_LOAD, 320, MIGRATION_POLICY))
+            .context("failed to raise the migration timeout")?;
+        cluster.migrate_and_wait("load-0", &scene.target).context("failed to retry the migration")?;
         scene.load.check()?;
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn a_step_that_fails_leaves_the_task_as_it_was() -> Result<()> {
-    with("copying-fails", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
+fn failed_step_rolls_back() -> Result<()> {
+    with_cluster("copying-fails", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         for (side, point) in [
-            (Side::Source, Point::SourcePreCopy),
-            (Side::Source, Point::SourceConverged),
-            (Side::Target, Point::TargetReceivingPages),
-            (Side::Target, Point::TargetHolding),
-            (Side::Target, Point::TargetSealed),
-            (Side::Source, Point::SourceFrozen),
-            (Side::Target, Point::TargetRestored),
+            (MigrationSide::Source, FaultPoint::SourcePreCopy),
+            (MigrationSide::Source, FaultPoint::SourceConverged),
+            (MigrationSide::Target, FaultPoint::TargetReceivingPages),
+            (MigrationSide::Target, FaultPoint::TargetHolding),
+            (MigrationSide::Target, FaultPoint::TargetSealed),
+            (MigrationSide::Source, FaultPoint::SourceFrozen),
+            (MigrationSide::Target, FaultPoint::TargetRestored),
         ] {
-            let failing = cluster.failpoint(scene.node(side), point, Action::Fail)?;
-            let name = scene.begin(cluster)?;
-            let migration = scene.outcome(cluster, &name).with_context(|| format!("{point:?}"))?;
-            failing.reached().with_context(|| format!("{point:?}"))?;
-            expect(&migration, "aborted").with_context(|| format!("{point:?}"))?;
+            let failing = cluster.failpoint(scene.node(side), point, FaultAction::Fail)?;
+            let name = scene.start_migration(cluster)?;
+            let migration = scene.check_outcome(cluster, &name).with_context(|| format!("{point:?}"))?;
+            failing.wait_reached().with_context(|| format!("{point:?}"))?;
+            expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             ensure!(migration.failure.contains("failpoint"), "{point:?}: {:?}", migration.failure);
         }
-        cluster.moved("load-0", &scene.target).context("failed to migrate after the injected failures")?;
+        cluster
+            .migrate_and_wait("load-0", &scene.target)
+            .context("failed to migrate after the injected failures")?;
         scene.load.check()?;
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn a_migration_is_cancelled_while_memory_goes_over() -> Result<()> {
-    with("cancelled", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
-        let held = cluster.failpoint(&scene.source, Point::SourcePreCopy, Action::Pause)?;
-        let name = scene.begin(cluster)?;
-        held.reached()?;
+fn cancel_during_precopy() -> Result<()> {
+    with_cluster("cancelled", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
+        let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let name = scene.start_migration(cluster)?;
+        held.wait_reached()?;
         cluster.ctl(&["cancel", &name])?;
         drop(held);
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "aborted")?;
-        scene.end()
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "aborted")?;
+        scene.finish()
     })
 }
 
 /// Load arguments that dirty memory far faster than the bandwidth limit allows sending it.
-const TOO_BUSY: [&str; 3] = ["--mib=64", "--rate=200", "--threads=2"];
+const NON_CONVERGING_LOAD: [&str; 3] = ["--mib=64", "--rate=200", "--threads=2"];
 
 #[test]
-fn a_task_that_changes_too_much_is_slowed_down() -> Result<()> {
-    with("throttled", THREE, |cluster| {
+fn high_dirty_rate_throttles_task() -> Result<()> {
+    with_cluster("throttled", THREE_MACHINES, |cluster| {
         let policy = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 20Mi }";
-        let mut scene = Scene::set(cluster, &TOO_BUSY, policy)?;
-        let migration = agent_killed_at(cluster, &mut scene, Side::Source, Point::SourceThrottled)?;
-        expect(&migration, "aborted").context("the source agent was killed while the task was throttled")?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "cleaned")?;
+        let mut scene = LoadFixture::start(cluster, &NON_CONVERGING_LOAD, policy)?;
+        let migration =
+            agent_killed_at(cluster, &mut scene, MigrationSide::Source, FaultPoint::SourceThrottled)?;
+        expect_phase(&migration, "aborted")
+            .context("the source agent was killed while the task was throttled")?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "cleaned")?;
         ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
         let before = scene.load.writes()?;
-        wait::settled("the task to regain its write rate", PATIENT, || {
-            let (from, began) = (scene.load.writes()?, std::time::Instant::now());
+        wait::until_ok("the task to regain its write rate", WAIT_TIMEOUT, || {
+            let (from, started) = (scene.load.writes()?, std::time::Instant::now());
             std::thread::sleep(Duration::from_millis(500));
             let pages = scene.load.writes()? - from;
             // On an idle machine, 200 MB/s would be 48,000 pages per second.
-            ensure!(pages > 2_000, "{pages} pages in {:?}", began.elapsed());
+            ensure!(pages > 2_000, "{pages} pages in {:?}", started.elapsed());
             Ok(())
         })?;
         ensure!(scene.load.writes()? > before, "the task has stopped writing");
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn what_does_not_converge_in_time_is_called_off_or_forced() -> Result<()> {
-    with("timeouts", THREE, |cluster| {
+fn timeout_cancels_or_forces_migration() -> Result<()> {
+    with_cluster("timeouts", THREE_MACHINES, |cluster| {
         let never = "{ mode: precopy, timeout: 4s, downtimeBudget: 1ms, bandwidth: 1Mi, onTimeout: cancel }";
-        let mut scene = Scene::set(cluster, &TOO_BUSY, never)?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "aborted")?;
+        let mut scene = LoadFixture::start(cluster, &NON_CONVERGING_LOAD, never)?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "aborted")?;
         ensure!(migration.failure.contains("most of it is for memory: "), "{}", migration.failure);
-        cluster.apply(&load("load", 1, &TOO_BUSY, 320, &never.replace("cancel", "force")))?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "cleaned")?;
+        cluster.apply(&load("load", 1, &NON_CONVERGING_LOAD, 320, &never.replace("cancel", "force")))?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "cleaned")?;
         ensure!(migration.forced, "the migration wasn't forced: {migration:?}");
-        scene.end()
+        scene.finish()
     })
 }
 
 /// Load arguments: rewrite 16 MiB of files several times per second.
-const BUSY_FILES: [&str; 3] = ["--mib=2", "--files=/var/load", "--file-kib=256"];
+const FILE_HEAVY_LOAD: [&str; 3] = ["--mib=2", "--files=/var/load", "--file-kib=256"];
 
 #[test]
-fn a_task_that_writes_too_many_files_is_called_off_for_that_or_slowed_down() -> Result<()> {
-    with("files", THREE, |cluster| {
+fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
+    with_cluster("files", THREE_MACHINES, |cluster| {
         let never = "{ mode: precopy, timeout: 5s, downtimeBudget: 50ms, bandwidth: 4Mi }";
-        let mut scene = Scene::set(cluster, &BUSY_FILES, never)?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "aborted").context("the first pre-copy round should exceed the timeout")?;
+        let mut scene = LoadFixture::start(cluster, &FILE_HEAVY_LOAD, never)?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "aborted").context("the first pre-copy round should exceed the timeout")?;
         ensure!(migration.failure.contains("most of it is for files: "), "{}", migration.failure);
         // The bandwidth limit is below the task's write rate, even on a busy machine.
         let slowly = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 8Mi }";
-        cluster.apply(&load("load", 1, &BUSY_FILES, 320, slowly))?;
-        let name = scene.begin(cluster)?;
-        let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "cleaned")?;
+        cluster.apply(&load("load", 1, &FILE_HEAVY_LOAD, 320, slowly))?;
+        let name = scene.start_migration(cluster)?;
+        let migration = scene.check_outcome(cluster, &name)?;
+        expect_phase(&migration, "cleaned")?;
         ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn two_tasks_that_talk_move_as_one_or_not_at_all() -> Result<()> {
-    with("group", THREE, |cluster| {
+fn migration_group_is_atomic() -> Result<()> {
+    with_cluster("group", THREE_MACHINES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load(
             "load",
             2,
             &["--mib=32", "--rate=5"],
             160,
-            POLICY.replace("precopy", "auto").as_str(),
+            MIGRATION_POLICY.replace("precopy", "auto").as_str(),
         ))?;
-        let tasks = [cluster.running("load-0")?, cluster.running("load-1")?];
+        let tasks = [cluster.wait_running("load-0")?, cluster.wait_running("load-1")?];
         let free = cluster.node_names().into_iter().find(|node| tasks.iter().all(|task| task.node != *node));
         let target = free.context("no node without tasks")?;
-        let mut clients = [cluster.load("load-0", &target)?, cluster.load("load-1", &target)?];
+        let mut clients = [cluster.load_client("load-0", &target)?, cluster.load_client("load-1", &target)?];
         for (client, peer) in clients.iter_mut().zip(tasks.iter().rev()) {
-            let said = client.ask(&format!("talk {}:{}", peer.ip, dray_e2e::load::ECHO_LINES))?;
-            ensure!(said == "ok", "{said}");
+            let reply = client.request(&format!("talk {}:{}", peer.ip, dray_e2e::load::TCP_ECHO_PORT))?;
+            ensure!(reply == "ok", "{reply}");
         }
         let group = ["migrate", "load-0", "load-1", "--group", "--to", &target, "--wait", "--timeout", "60s"];
-        let failing = cluster.failpoint(&target, Point::TargetRestored, Action::Fail)?;
+        let failing = cluster.failpoint(&target, FaultPoint::TargetRestored, FaultAction::Fail)?;
         let output = cluster.ctl_output(&group, b"")?;
         ensure!(!output.status.success(), "the group migrated despite the failpoint: {output:?}");
-        failing.reached()?;
+        failing.wait_reached()?;
         drop(failing);
         for before in &tasks {
-            let after = cluster.running(&before.name)?;
+            let after = cluster.wait_running(&before.name)?;
             ensure!(after.node == before.node && after.epoch == before.epoch, "{before:?} became {after:?}");
         }
-        clients.iter_mut().try_for_each(Load::check).context("state check failed after the group was aborted")?;
+        clients
+            .iter_mut()
+            .try_for_each(LoadClient::check)
+            .context("state check failed after the group was aborted")?;
         cluster.ctl(&group)?;
         for before in &tasks {
-            let after = cluster.running(&before.name)?;
+            let after = cluster.wait_running(&before.name)?;
             ensure!(after.node == target && after.restarts == 0, "{before:?} became {after:?}");
         }
-        clients.iter_mut().try_for_each(Load::check).context("state check failed after the group migrated")
+        clients
+            .iter_mut()
+            .try_for_each(LoadClient::check)
+            .context("state check failed after the group migrated")
     })
 }
 
 #[test]
-fn a_dry_run_touches_nothing() -> Result<()> {
-    with("dry-run", THREE, |cluster| {
-        let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
-        let look = || -> Result<_> {
+fn dry_run_has_no_side_effects() -> Result<()> {
+    with_cluster("dry-run", THREE_MACHINES, |cluster| {
+        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
+        let snapshot = || -> Result<_> {
             let pids = cluster.processes_of("load-0")?;
             Ok((cluster.task("load-0")?, cluster.migrations()?.len(), pids, cluster.cpu_quota("load-0")?))
         };
-        let before = look()?;
-        let said = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
-        ensure!(said.contains(&scene.target) && !said.contains("could not be asked"), "{said}");
-        let cut = Cut::between(cluster, &scene.source, &scene.target)?;
-        let said = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
-        ensure!(said.contains("the target could not be asked"), "{said}");
+        let before = snapshot()?;
+        let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
+        ensure!(text.contains(&scene.target) && !text.contains("could not be asked"), "{text}");
+        let cut = Partition::between(cluster, &scene.source, &scene.target)?;
+        let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
+        ensure!(text.contains("the target could not be asked"), "{text}");
         drop(cut);
-        ensure!(look()? == before, "the dry run changed the task or created a migration");
+        ensure!(snapshot()? == before, "the dry run changed the task or created a migration");
         scene.load.check()?;
         cluster.audit()?;
-        let waiting = cluster.connected("load-0", dray_e2e::load::UNSERVED, &scene.target)?;
+        let waiting = cluster.connect_tcp("load-0", dray_e2e::load::BACKLOG_PORT, &scene.target)?;
         let output = cluster.ctl_output(&["migrate", "load-0", "--to", &scene.target, "--dry-run"], b"")?;
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        ensure!(
-            said.contains("doesn't accept the 1 connections"),
-            "{said:?} doesn't name the blocker"
-        );
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(text.contains("doesn't accept the 1 connections"), "{text:?} doesn't name the blocker");
         drop(waiting);
-        scene.end()
+        scene.finish()
     })
 }
 
 #[test]
-fn migrations_wait_for_their_turn() -> Result<()> {
-    with("turns", THREE, |cluster| {
+fn excess_migrations_are_queued() -> Result<()> {
+    with_cluster("turns", THREE_MACHINES, |cluster| {
         cluster.import_load()?;
-        cluster.apply(&load("load", 6, &["--mib=32", "--rate=5"], 128, POLICY))?;
+        cluster.apply(&load("load", 6, &["--mib=32", "--rate=5"], 128, MIGRATION_POLICY))?;
         let tasks: Vec<Task> =
-            (0..6).map(|n| cluster.running(&format!("load-{n}"))).collect::<Result<_>>()?;
-        let (home, other) = (tasks[0].node.clone(), elsewhere(cluster, &tasks[0].node)?);
+            (0..6).map(|n| cluster.wait_running(&format!("load-{n}"))).collect::<Result<_>>()?;
+        let (home, other) = (tasks[0].node.clone(), other_node(cluster, &tasks[0].node)?);
         for task in tasks.iter().filter(|task| task.node != home) {
-            cluster.moved(&task.name, &home)?;
+            cluster.migrate_and_wait(&task.name, &home)?;
         }
         let names: Vec<String> =
             tasks.iter().map(|task| cluster.migrate(&task.name, &other)).collect::<Result<_>>()?;
         let mut most = 0;
-        wait::settled("all migrations to finish", SOON, || {
+        wait::until_ok("all migrations to finish", MIGRATION_QUEUE_TIMEOUT, || {
             let all: Vec<Migration> =
                 cluster.migrations()?.into_iter().filter(|m| names.contains(&m.name)).collect();
-            let under_way = |m: &&Migration| !["requested", "resumed", "cleaned"].contains(&m.phase.as_str());
-            most = most.max(all.iter().filter(under_way).count());
-            ensure!(all.iter().all(Migration::is_over), "some migrations are still in progress");
+            let in_progress =
+                |m: &&Migration| !["requested", "resumed", "cleaned"].contains(&m.phase.as_str());
+            most = most.max(all.iter().filter(in_progress).count());
+            ensure!(all.iter().all(Migration::is_finished), "some migrations are still in progress");
             ensure!(all.iter().all(|m| m.phase == "cleaned"), "{all:?}");
             Ok(())
         })?;
@@ -457,6 +492,6 @@ fn migrations_wait_for_their_turn() -> Result<()> {
     })
 }
 
-fn elsewhere(cluster: &Cluster, home: &str) -> Result<String> {
+fn other_node(cluster: &Cluster, home: &str) -> Result<String> {
     cluster.node_names().into_iter().find(|node| node != home).context("no second node")
 }

@@ -1,35 +1,36 @@
 //! Read-only volume mounts.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::manifest::{COUNT, hurried, shell};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
 
 #[test]
-fn a_read_only_volume_stays_read_only_after_a_migration() -> Result<()> {
-    with("read-only", Size { schedulers: 1, nodes: 2 }, |cluster| {
+fn volume_stays_read_only_after_migration() -> Result<()> {
+    with_cluster("read-only", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
         cluster.import("busybox")?;
         let manifest = |read_only: bool| {
             let volume =
                 format!("volumes: [{{ name: data, mountPath: /data, size: 16Mi, readOnly: {read_only} }}]");
-            hurried(&shell("site", 1, COUNT)).replace("command:", &format!("{volume}\n        command:"))
+            without_min_ready(&shell("site", 1, COUNTER_SCRIPT))
+                .replace("command:", &format!("{volume}\n        command:"))
         };
         cluster.apply(&manifest(false))?;
-        cluster.running("site-0")?;
+        cluster.wait_running("site-0")?;
         cluster.ctl(&["exec", "site-0", "--", "sh", "-c", "echo kept >/data/file"])?;
-        cluster.ctl_with(&["apply", "-f", "-", "--wait"], manifest(true).as_bytes())?;
-        is_read_only(cluster)?;
-        let home = cluster.running("site-0")?.node;
-        cluster.moved(
+        cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], manifest(true).as_bytes())?;
+        check_read_only(cluster)?;
+        let home = cluster.wait_running("site-0")?.node;
+        cluster.migrate_and_wait(
             "site-0",
             &cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?,
         )?;
-        is_read_only(cluster).context("after the migration")
+        check_read_only(cluster).context("after the migration")
     })
 }
 
-fn is_read_only(cluster: &Cluster) -> Result<()> {
-    let said =
+fn check_read_only(cluster: &Cluster) -> Result<()> {
+    let output =
         cluster.ctl(&["exec", "site-0", "--", "sh", "-c", "(echo lost >/data/file) 2>&1; cat /data/file"])?;
-    ensure!(said.contains("Read-only file system") && said.ends_with("kept\n"), "{said}");
+    ensure!(output.contains("Read-only file system") && output.ends_with("kept\n"), "{output}");
     Ok(())
 }

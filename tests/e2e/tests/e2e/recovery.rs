@@ -2,35 +2,35 @@
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::disks::Full;
-use dray_e2e::cluster::{Cluster, with, with_disks};
-use dray_e2e::manifest::{COUNT, redis, shell};
+use dray_e2e::cluster::disks::FullDisk;
+use dray_e2e::cluster::{Cluster, with_cluster, with_disks};
+use dray_e2e::manifest::{COUNTER_SCRIPT, redis, shell};
 use dray_e2e::{process, wait};
 use std::time::{Duration, Instant};
 
 /// Maximum time until a lost node's tasks run on another node. Covers the node timeout and the lease.
-const FAILOVER: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(30);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn an_agent_that_is_killed_adopts_its_containers() -> Result<()> {
-    with("agent-killed", QUORUM, |cluster| {
+fn restarted_agent_adopts_containers() -> Result<()> {
+    with_cluster("agent-killed", QUORUM, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
-        let task = cluster.running("redis-0")?;
+        let task = cluster.wait_running("redis-0")?;
         let watcher = cluster.node_names().into_iter().find(|node| *node != task.node).context("nodes")?;
-        let client = cluster.count("redis-0", &watcher)?;
+        let client = cluster.start_counter("redis-0", &watcher)?;
         let before = cluster.processes_of("redis-0")?;
         for _ in 0..3 {
             cluster.kill(&task.node)?;
-            client.goes_on(SOON).context("client stalled while the agent was down")?;
+            client.wait_for_progress(WAIT_TIMEOUT).context("client stalled while the agent was down")?;
             cluster.up()?;
             ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
         }
         cluster.audit()?;
         ensure!(cluster.task("redis-0")?.restarts == 0, "the task was restarted");
-        cluster.moved("redis-0", &watcher).context("failed to migrate the adopted container")?;
-        client.goes_on(SOON)?;
+        cluster.migrate_and_wait("redis-0", &watcher).context("failed to migrate the adopted container")?;
+        client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
@@ -38,23 +38,23 @@ fn an_agent_that_is_killed_adopts_its_containers() -> Result<()> {
 }
 
 #[test]
-fn a_shim_that_is_slow_to_answer_is_not_taken_for_dead() -> Result<()> {
-    with("shim-slow", QUORUM, |cluster| {
+fn unresponsive_shim_is_not_treated_as_dead() -> Result<()> {
+    with_cluster("shim-slow", QUORUM, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
-        let task = cluster.running("redis-0")?;
-        let client = cluster.count("redis-0", &task.node)?;
+        let task = cluster.wait_running("redis-0")?;
+        let client = cluster.start_counter("redis-0", &task.node)?;
         let before = cluster.processes_of("redis-0")?;
         let shim = cluster.shims_of(&task.node, "redis-0")?.pop().context("the task has no shim")?;
-        let stopped = process::Stopped::stop(shim)?;
+        let stopped = process::StoppedProcess::stop(shim)?;
         cluster.kill(&task.node)?;
         cluster.up()?;
-        cluster.finds_silent(&task.node)?;
-        client.goes_on(SOON).context("client stalled while the shim was stopped")?;
+        cluster.wait_for_silent_instance(&task.node)?;
+        client.wait_for_progress(WAIT_TIMEOUT).context("client stalled while the shim was stopped")?;
         drop(stopped);
         cluster.audit()?;
         ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
-        ensure!(cluster.running("redis-0")?.restarts == 0, "the task was restarted");
+        ensure!(cluster.wait_running("redis-0")?.restarts == 0, "the task was restarted");
         // The delete completes only if the agent watches the shim again and sees the container exit.
         cluster.ctl(&["delete", "workload", "redis", "--wait", "--timeout", "30s"])?;
         let tally = client.stop();
@@ -64,22 +64,22 @@ fn a_shim_that_is_slow_to_answer_is_not_taken_for_dead() -> Result<()> {
 }
 
 #[test]
-fn a_full_disk_ends_no_container() -> Result<()> {
+fn full_disk_kills_no_container() -> Result<()> {
     with_disks("full-disk", QUORUM, 512, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&shell("logs", 1, COUNT))?;
-        let task = cluster.running("logs-0")?;
+        cluster.apply(&shell("logs", 1, COUNTER_SCRIPT))?;
+        let task = cluster.wait_running("logs-0")?;
         let pids = cluster.processes_of("logs-0")?;
         let init = pids.values().flatten().min().copied().context("the task has no init process")?;
-        let full = Full::of(&cluster.data_dir(&task.node)?)?;
+        let full = FullDisk::of(&cluster.data_dir(&task.node)?)?;
         let (before, written) = (lines(cluster)?, process::written_bytes(init)?);
         // Let the task write more than the shim may still have had disk space for.
-        wait::settled("the task to keep writing", SOON, || {
+        wait::until_ok("the task to keep writing", WAIT_TIMEOUT, || {
             ensure!(process::written_bytes(init)? > written + 200, "too few bytes written");
             Ok(())
         })?;
         drop(full);
-        wait::settled("the task's log to grow again", SOON, || {
+        wait::until_ok("the task's log to grow again", WAIT_TIMEOUT, || {
             let now = lines(cluster)?;
             ensure!(now > before, "{now} lines after {before}");
             Ok(())
@@ -94,23 +94,25 @@ fn lines(cluster: &Cluster) -> Result<usize> {
 }
 
 #[test]
-fn all_schedulers_are_killed_and_restarted() -> Result<()> {
-    with("schedulers-killed", QUORUM, |cluster| {
+fn tasks_survive_outage_of_all_schedulers() -> Result<()> {
+    with_cluster("schedulers-killed", QUORUM, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
         for number in 0..3 {
-            cluster.running(&format!("redis-{number}"))?;
+            cluster.wait_running(&format!("redis-{number}"))?;
         }
         let tasks = cluster.tasks()?;
         let task = &tasks[0];
-        let client = cluster.count(&task.name, &task.node)?;
+        let client = cluster.start_counter(&task.name, &task.node)?;
         for scheduler in ["scheduler-1", "scheduler-2", "scheduler-3"] {
             cluster.kill(scheduler)?;
         }
         // The outage outlasts any lease, and must still not affect the containers.
         let outage = Instant::now();
         while outage.elapsed() < Duration::from_secs(12) {
-            client.goes_on(Duration::from_secs(2)).context("client stalled while the schedulers were down")?;
+            client
+                .wait_for_progress(Duration::from_secs(2))
+                .context("client stalled while the schedulers were down")?;
         }
         cluster.up()?;
         let placed = |tasks: &[dray_e2e::view::Task]| -> Vec<_> {
@@ -121,7 +123,7 @@ fn all_schedulers_are_killed_and_restarted() -> Result<()> {
         };
         ensure!(placed(&cluster.tasks()?) == placed(&tasks), "an acknowledged state was lost");
         cluster.ctl(&["scale", "workload", "redis", "--replicas", "4", "--wait", "--timeout", "30s"])?;
-        client.goes_on(SOON)?;
+        client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
@@ -129,15 +131,15 @@ fn all_schedulers_are_killed_and_restarted() -> Result<()> {
 }
 
 #[test]
-fn the_tasks_of_a_dead_node_run_elsewhere() -> Result<()> {
-    with("node-dead", QUORUM, |cluster| {
+fn dead_node_tasks_are_rescheduled() -> Result<()> {
+    with_cluster("node-dead", QUORUM, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&shell("counter", 3, COUNT))?;
+        cluster.apply(&shell("counter", 3, COUNTER_SCRIPT))?;
         let before: Vec<_> =
-            (0..3).map(|slot| cluster.running(&format!("counter-{slot}"))).collect::<Result<_>>()?;
+            (0..3).map(|slot| cluster.wait_running(&format!("counter-{slot}"))).collect::<Result<_>>()?;
         let dead = before[0].node.clone();
         cluster.power_off(&dead)?;
-        wait::settled("all tasks to run on the other nodes", FAILOVER, || {
+        wait::until_ok("all tasks to run on the other nodes", FAILOVER_TIMEOUT, || {
             for task in cluster.tasks()? {
                 ensure!(task.phase == "running" && task.node != dead, "{task:?}");
             }
@@ -155,22 +157,24 @@ fn the_tasks_of_a_dead_node_run_elsewhere() -> Result<()> {
 
 /// Unless its dead node is deleted, a task with `onNodeLoss: wait` waits forever.
 #[test]
-fn a_dead_node_is_deleted_and_comes_back_as_a_new_one() -> Result<()> {
-    with("node-deleted", QUORUM, |cluster| {
+fn deleted_node_rejoins_as_new_node() -> Result<()> {
+    with_cluster("node-deleted", QUORUM, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&shell("db", 1, COUNT).replace("  migration:", "  onNodeLoss: wait\n  migration:"))?;
-        let dead = cluster.running("db-0")?.node;
+        cluster.apply(
+            &shell("db", 1, COUNTER_SCRIPT).replace("  migration:", "  onNodeLoss: wait\n  migration:"),
+        )?;
+        let dead = cluster.wait_running("db-0")?.node;
         cluster.power_off(&dead)?;
         let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
         ensure!(refusal.contains("is ready"), "{refusal:?}");
-        wait::settled("the node to be lost", FAILOVER, || {
+        wait::until_ok("the node to be lost", FAILOVER_TIMEOUT, || {
             let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
             ensure!(refusal.contains("tasks wait for") && refusal.contains("db-0"), "{refusal:?}");
             Ok(())
         })?;
         cluster.ctl(&["delete", "node", &dead, "--force", "--wait", "--timeout", "30s"])?;
         ensure!(cluster.nodes()?.iter().all(|node| node.name != dead), "node {dead} still exists");
-        wait::settled("the task to run elsewhere", SOON, || {
+        wait::until_ok("the task to run elsewhere", WAIT_TIMEOUT, || {
             let task = cluster.task("db-0")?;
             ensure!(task.phase == "running" && task.node != dead, "{task:?}");
             Ok(())
@@ -183,21 +187,21 @@ fn a_dead_node_is_deleted_and_comes_back_as_a_new_one() -> Result<()> {
 }
 
 #[test]
-fn a_node_that_is_cut_off_stops_before_others_take_over() -> Result<()> {
-    with("node-cut-off", QUORUM, |cluster| {
+fn partitioned_node_stops_task_before_failover() -> Result<()> {
+    with_cluster("node-cut-off", QUORUM, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&shell("counter", 1, COUNT))?;
-        let home = cluster.running("counter-0")?.node;
+        cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
+        let home = cluster.wait_running("counter-0")?.node;
         cluster.ctl(&["local", "cut", &home])?;
-        wait::settled("the task to run elsewhere", FAILOVER, || {
-            let running = cluster.runs_on("counter-0")?;
+        wait::until_ok("the task to run elsewhere", FAILOVER_TIMEOUT, || {
+            let running = cluster.nodes_running("counter-0")?;
             assert!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
             ensure!(running.first().is_some_and(|node| *node != home), "the task runs on {running:?}");
             Ok(())
         })?;
         cluster.ctl(&["local", "join", &home])?;
         for _ in 0..40 {
-            let running = cluster.runs_on("counter-0")?;
+            let running = cluster.nodes_running("counter-0")?;
             ensure!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -206,21 +210,21 @@ fn a_node_that_is_cut_off_stops_before_others_take_over() -> Result<()> {
 }
 
 #[test]
-fn a_node_is_drained_and_filled_again_without_a_restart() -> Result<()> {
-    with("drain", QUORUM, |cluster| {
+fn drain_and_rebalance_restart_no_task() -> Result<()> {
+    with_cluster("drain", QUORUM, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(4, "20s"))?;
         let tasks: Vec<_> =
-            (0..4).map(|slot| cluster.running(&format!("redis-{slot}"))).collect::<Result<_>>()?;
+            (0..4).map(|slot| cluster.wait_running(&format!("redis-{slot}"))).collect::<Result<_>>()?;
         let drained = tasks[0].node.clone();
         let watcher = cluster.node_names().into_iter().find(|node| *node != drained).context("nodes")?;
         let clients: Vec<_> =
-            tasks.iter().map(|task| cluster.count(&task.name, &watcher)).collect::<Result<_>>()?;
+            tasks.iter().map(|task| cluster.start_counter(&task.name, &watcher)).collect::<Result<_>>()?;
         cluster.ctl(&["drain", &drained, "--timeout", "60s"])?;
         for task in cluster.tasks()? {
             ensure!(task.node != drained && task.restarts == 0, "{task:?}");
         }
-        stays_empty(cluster, &drained)?;
+        check_stays_empty(cluster, &drained)?;
         cluster.ctl(&["uncordon", &drained])?;
         cluster.ctl(&["rebalance", "--timeout", "60s"])?;
         ensure!(cluster.nodes()?.iter().all(|node| node.tasks == 2), "{:?}", cluster.nodes()?);
@@ -228,7 +232,7 @@ fn a_node_is_drained_and_filled_again_without_a_restart() -> Result<()> {
         let again = cluster.ctl(&["rebalance"])?;
         ensure!(again.contains("no migrations planned: no task would gain"), "{again}");
         for client in clients {
-            client.goes_on(SOON)?;
+            client.wait_for_progress(WAIT_TIMEOUT)?;
             let tally = client.stop();
             ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         }
@@ -237,7 +241,7 @@ fn a_node_is_drained_and_filled_again_without_a_restart() -> Result<()> {
 }
 
 /// Scales up and checks that the cordoned node gets no new tasks.
-fn stays_empty(cluster: &Cluster, node: &str) -> Result<()> {
+fn check_stays_empty(cluster: &Cluster, node: &str) -> Result<()> {
     cluster.ctl(&["scale", "workload", "redis", "--replicas", "6", "--wait", "--timeout", "30s"])?;
     let nodes = cluster.nodes()?;
     let drained = nodes.iter().find(|n| n.name == node).context("node not found")?;

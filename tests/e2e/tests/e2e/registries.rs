@@ -4,55 +4,58 @@
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
 use container_image::Platform;
-use dray_e2e::cluster::{Cluster, Size, built_programs, with, with_disks};
-use dray_e2e::link::Shaped;
-use dray_e2e::manifest::{COUNT, hurried, shell};
-use dray_e2e::registry::front::{Fault, Front};
-use dray_e2e::registry::{Layer, PASSWORD, Registry, USER, inside, sh};
+use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster, with_disks};
+use dray_e2e::link::BandwidthLimit;
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
+use dray_e2e::registry::proxy::{RegistryFault, RegistryProxy};
+use dray_e2e::registry::{Layer, PASSWORD, Registry, USER, in_netns, sh};
 use dray_e2e::wait;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
-const ONE: Size = Size { schedulers: 1, nodes: 1 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const ONE_NODE: ClusterSize = ClusterSize { schedulers: 1, nodes: 1 };
 
 #[test]
-fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
-    with("registry", QUORUM, |cluster| {
+fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
+    with_cluster("registry", QUORUM, |cluster| {
         let dir = tempfile::tempdir()?;
         let (plain, private) =
             (Registry::plain(cluster, dir.path())?, Registry::private(cluster, dir.path())?);
         let (host, base) = (private.address.to_string(), Layer::shell()?);
-        plain.put_image("shop:1.0", &[&base, &version("one")?])?;
+        plain.put_image("shop:1.0", &[&base, &version_layer("one")?])?;
         let shop = workload("shop", 3, &format!("{host}/shop:1.0"));
         log_in(cluster, &host, dir.path(), &shop)?;
-        refuses(
+        expect_failure(
             cluster,
             "apply --no-wait -f -",
             &shop.replace(":1.0", ":1.1"),
             &["manifest unknown", "closest tags are: 1.0"],
         )?;
-        refuses(cluster, "apply -f -", &with_policy(&shop, "never"), &["no node has"])?;
-        says(cluster, "apply -f - --dry-run", &shop, &["created (dry run)", "would be pulled"])?;
-        ensure!(cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(), "a rejected or dry-run apply created a workload");
+        expect_failure(cluster, "apply -f -", &with_pull_policy(&shop, "never"), &["no node has"])?;
+        expect_success(cluster, "apply -f - --dry-run", &shop, &["created (dry run)", "would be pulled"])?;
+        ensure!(
+            cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(),
+            "a rejected or dry-run apply created a workload"
+        );
 
         // Throttle the links, so that the other nodes visibly wait for the node that pulled the image. None
         // of them contacts the registry.
-        let slow = Shaped::all(cluster, "1mbit")?;
-        says(
+        let slow = BandwidthLimit::all(cluster, "1mbit")?;
+        expect_success(
             cluster,
             "apply --no-wait -f -",
-            &with_policy(&shop, "always"),
+            &with_pull_policy(&shop, "always"),
             &["pull ", "Mi of ", "created"],
         )?;
-        wait::settled("a task to wait for its image", SOON, || {
-            says(cluster, "get tasks", "", &["pulling(", "% of "])
+        wait::until_ok("a task to wait for its image", WAIT_TIMEOUT, || {
+            expect_success(cluster, "get tasks", "", &["pulling(", "% of "])
         })?;
         drop(slow);
-        plain.put_image("shop:1.0", &[&base, &version("two")?])?;
-        says(cluster, "restart shop --wait --timeout 90s", "", &[])?;
-        says(cluster, "exec shop-2 cat /version", "", &["two"])?;
+        plain.put_image("shop:1.0", &[&base, &version_layer("two")?])?;
+        expect_success(cluster, "restart shop --wait --timeout 90s", "", &[])?;
+        expect_success(cluster, "exec shop-2 cat /version", "", &["two"])?;
         ensure!(plain.sent_bytes()? < 2 * base.blob.len(), "the registry sent the base layer more than once");
         let found =
             sh(cluster.dir(), &format!("grep -rlsF -D skip --exclude-dir=pins {PASSWORD} . || true"))?;
@@ -61,120 +64,159 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
         drop((plain, private));
         cluster.daemon_names().iter().try_for_each(|daemon| cluster.kill(daemon))?;
         cluster.up()?;
-        says(
+        expect_success(
             cluster,
             "apply -f - --wait --timeout 60s",
             &workload("more", 3, &format!("{host}/shop:1.0")),
             &["created"],
         )?;
-        refuses(cluster, &format!("image pull {host}/shop:1.0"), "", &["can't be reached"])?;
-        says(cluster, &format!("registry logout {host}"), "", &["other settings stay"])?;
+        expect_failure(cluster, &format!("image pull {host}/shop:1.0"), "", &["can't be reached"])?;
+        expect_success(cluster, &format!("registry logout {host}"), "", &["other settings stay"])?;
         ensure!(!cluster.ctl(&["registry", "list"])?.contains(USER), "the credentials remain after logout");
         Ok(())
     })
 }
 
 #[test]
-fn another_node_takes_over_from_one_that_cannot_reach_the_registry() -> Result<()> {
-    with("registry-failover", Size { schedulers: 1, nodes: 2 }, |cluster| {
+fn pull_and_push_fail_over_to_another_node() -> Result<()> {
+    with_cluster("registry-failover", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
         let host = registry.address;
-        registry.put_image("app:1", &[&version("one")?])?;
-        says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
-        says(cluster, &format!("local exec node-1 ip route add unreachable {}", host.ip()), "", &[])?;
-        refuses(cluster, &format!("image pull {host}/app:1 --node node-1"), "", &["can't be reached"])?;
-        says(cluster, &format!("image pull {host}/app:1"), "", &["node-1: ", "trying node-2", "pulled"])?;
-        says(cluster, &format!("image search {host}/app --tags"), "", &["app:1"])?;
-        wait::settled("node-1 to get the image and fail to push it", SOON, || {
-            says(cluster, &format!("image push {host}/app:1 {host}/app:2"), "", &["trying node-2", "pushed"])
+        registry.put_image("app:1", &[&version_layer("one")?])?;
+        expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+        expect_success(
+            cluster,
+            &format!("local exec node-1 ip route add unreachable {}", host.ip()),
+            "",
+            &[],
+        )?;
+        expect_failure(
+            cluster,
+            &format!("image pull {host}/app:1 --node node-1"),
+            "",
+            &["can't be reached"],
+        )?;
+        expect_success(
+            cluster,
+            &format!("image pull {host}/app:1"),
+            "",
+            &["node-1: ", "trying node-2", "pulled"],
+        )?;
+        expect_success(cluster, &format!("image search {host}/app --tags"), "", &["app:1"])?;
+        wait::until_ok("node-1 to get the image and fail to push it", WAIT_TIMEOUT, || {
+            expect_success(
+                cluster,
+                &format!("image push {host}/app:1 {host}/app:2"),
+                "",
+                &["trying node-2", "pushed"],
+            )
         })?;
-        says(cluster, &format!("local exec node-1 ip route del unreachable {}", host.ip()), "", &[])
+        expect_success(cluster, &format!("local exec node-1 ip route del unreachable {}", host.ip()), "", &[])
     })
 }
 
 #[test]
-fn a_cron_job_that_always_pulls_runs_the_newest_image() -> Result<()> {
-    with("cron-pull", ONE, |cluster| {
+fn cron_with_pull_always_runs_latest_image() -> Result<()> {
+    with_cluster("cron-pull", ONE_NODE, |cluster| {
         let dir = tempfile::tempdir()?;
         let (registry, base) = (Registry::plain(cluster, dir.path())?, Layer::shell()?);
         let host = registry.address;
-        says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
-        registry.put_image("app:1", &[&base, &version("one")?])?;
+        expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+        registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let container = json!({"name": "main", "image": format!("{host}/app:1"), "imagePullPolicy": "always", "command": ["cat", "/version"]});
         let spec = json!({"type": "cron", "cron": {"schedule": "*/2 * * * * *"}, "template": {"containers": [container]}});
         let manifest =
             json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "tick"}, "spec": spec});
         cluster.apply(&manifest.to_string())?;
-        registry.put_image("app:1", &[&base, &version("two")?])?;
-        wait::settled("a run of the new image", SOON, || says(cluster, "logs tick-0", "", &["two"]))?;
+        registry.put_image("app:1", &[&base, &version_layer("two")?])?;
+        wait::until_ok("a run of the new image", WAIT_TIMEOUT, || {
+            expect_success(cluster, "logs tick-0", "", &["two"])
+        })?;
         drop(registry);
-        wait::settled("a run to be skipped", SOON, || says(cluster, "get events", "", &["failed to pull"]))?;
-        says(cluster, "delete tick", "", &[])
+        wait::until_ok("a run to be skipped", WAIT_TIMEOUT, || {
+            expect_success(cluster, "get events", "", &["failed to pull"])
+        })?;
+        expect_success(cluster, "delete tick", "", &[])
     })
 }
 
 /// Logs the cluster in to the registry step by step, following the hint in each error message.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
-    refuses(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
-    says(cluster, &format!("registry login {host} --authority {}/registry.pem", dir.display()), "", &[])?;
-    refuses(cluster, "apply -f -", manifest, &["authentication required", "--username"])?;
+    expect_failure(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
+    expect_success(
+        cluster,
+        &format!("registry login {host} --authority {}/registry.pem", dir.display()),
+        "",
+        &[],
+    )?;
+    expect_failure(cluster, "apply -f -", manifest, &["authentication required", "--username"])?;
     let login = format!("registry login {host} -u {USER}");
-    refuses(cluster, &login, "", &["no terminal", "--password-stdin"])?;
-    refuses(cluster, &format!("{login} --password-stdin"), "wrong", &["not allowed"])?;
-    says(cluster, &format!("{login} --password-stdin"), PASSWORD, &["logged in"])?;
-    says(cluster, "registry list", "", &[host, USER])
+    expect_failure(cluster, &login, "", &["no terminal", "--password-stdin"])?;
+    expect_failure(cluster, &format!("{login} --password-stdin"), "wrong", &["not allowed"])?;
+    expect_success(cluster, &format!("{login} --password-stdin"), PASSWORD, &["logged in"])?;
+    expect_success(cluster, "registry list", "", &[host, USER])
 }
 
 #[test]
-fn a_pull_outlasts_a_bad_registry_or_leaves_nothing() -> Result<()> {
-    use Fault::{Cut, Fail, IgnoreRange, Lie, Limit, Stall};
-    with_disks("bad-registry", ONE, 24, |cluster| {
+fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
+    use RegistryFault::{Corrupt, Fail, IgnoreRange, RateLimit, Stall, Truncate};
+    with_disks("bad-registry", ONE_NODE, 24, |cluster| {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
-        let front = Front::before(&registry)?;
+        let front = RegistryProxy::start(&registry)?;
         let (host, base) = (front.address, Layer::shell()?);
-        registry.put_image("app:1", &[&base, &version("one")?])?;
+        registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let pull = format!("image pull {host}/app:1");
-        refuses(cluster, &format!("image pull {}/app:1", registry.address), "", &["--plain-http"])?;
-        says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
-        front.plan(&[Lie, Lie]);
-        refuses(cluster, &pull, "", &["digest doesn't match", "once more", "twice"])?;
-        front.plan(&[Limit(21_600)]);
-        refuses(cluster, &pull, "", &["you have pulled too much", "wait 21600 s"])?;
-        front.plan(&[Stall]);
-        refuses(cluster, &format!("{pull} --timeout 1s"), "", &["longer than 1s"])?;
-        registry.put_image("large:1", &[&Layer::made_by("head -c 13M /dev/urandom >file")?])?;
-        refuses(
+        expect_failure(cluster, &format!("image pull {}/app:1", registry.address), "", &["--plain-http"])?;
+        expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+        front.set_faults(&[Corrupt, Corrupt]);
+        expect_failure(cluster, &pull, "", &["digest doesn't match", "once more", "twice"])?;
+        front.set_faults(&[RateLimit(21_600)]);
+        expect_failure(cluster, &pull, "", &["you have pulled too much", "wait 21600 s"])?;
+        front.set_faults(&[Stall]);
+        expect_failure(cluster, &format!("{pull} --timeout 1s"), "", &["longer than 1s"])?;
+        registry.put_image("large:1", &[&Layer::from_script("head -c 13M /dev/urandom >file")?])?;
+        expect_failure(
             cluster,
             &format!("image pull {host}/large:1"),
             "",
             &["needs at least 27 MiB", "image prune"],
         )?;
-        registry.put_image("swelling:1", &[&Layer::made_by("yes | head -c 30M >file")?])?;
-        refuses(cluster, &format!("image pull {host}/swelling:1"), "", &["disk is full", "image prune"])?;
-        wait::settled("the image store to be empty", SOON, || {
+        registry.put_image("swelling:1", &[&Layer::from_script("yes | head -c 30M >file")?])?;
+        expect_failure(
+            cluster,
+            &format!("image pull {host}/swelling:1"),
+            "",
+            &["disk is full", "image prune"],
+        )?;
+        wait::until_ok("the image store to be empty", WAIT_TIMEOUT, || {
             let left =
                 sh(&cluster.data_dir("node-1")?.join("images"), "find blobs/sha256 layers tmp -mindepth 1")?;
             ensure!(left.is_empty(), "the image store still contains {left}");
             Ok(())
         })?;
 
-        front.plan(&[Lie, Fail, Limit(1), Cut, Stall, IgnoreRange]);
-        says(cluster, &pull, "", &["503", "trying again in 1s", "nothing has arrived", "pulled"])?;
+        front.set_faults(&[Corrupt, Fail, RateLimit(1), Truncate, Stall, IgnoreRange]);
+        expect_success(cluster, &pull, "", &["503", "trying again in 1s", "nothing has arrived", "pulled"])?;
         let offsets = front.offsets();
         ensure!(matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled), "{offsets:?}");
-        says(cluster, &format!("run --rm {host}/app:1 cat /version"), "", &["one"])?;
+        expect_success(cluster, &format!("run --rm {host}/app:1 cat /version"), "", &["one"])?;
 
         // Neither host exists, so the pulls must use the proxy and the mirror.
-        says(cluster, &format!("registry login far.invalid --plain-http --proxy http://{host}"), "", &[])?;
-        says(
+        expect_success(
+            cluster,
+            &format!("registry login far.invalid --plain-http --proxy http://{host}"),
+            "",
+            &[],
+        )?;
+        expect_success(
             cluster,
             &format!("registry login gone.invalid --mirror {}:1 --mirror {host}", host.ip()),
             "",
             &[],
         )?;
-        says(
+        expect_success(
             cluster,
             "image pull far.invalid/app:1 gone.invalid/app:1",
             "",
@@ -184,39 +226,40 @@ fn a_pull_outlasts_a_bad_registry_or_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn images_are_chosen_verified_and_shared_with_other_tools() -> Result<()> {
-    with("image-tools", Size { schedulers: 1, nodes: 4 }, |cluster| {
+fn platforms_signatures_and_tool_interop() -> Result<()> {
+    with_cluster("image-tools", ClusterSize { schedulers: 1, nodes: 4 }, |cluster| {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
         let (host, base) = (registry.address, Layer::shell()?);
-        let image = registry.put_image("app:1", &[&base, &version("one")?])?;
+        let image = registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
-        says(cluster, &login, PASSWORD, &["has asked for no password"])?;
+        expect_success(cluster, &login, PASSWORD, &["has asked for no password"])?;
         // An image is replicated to three nodes. When the fourth pulls it, the layers come from those nodes,
         // not the registry.
         for node in cluster.node_names() {
-            says(cluster, &format!("image pull {host}/app:1 --node {node}"), "", &["pulled"])?;
+            expect_success(cluster, &format!("image pull {host}/app:1 --node {node}"), "", &["pulled"])?;
         }
         ensure!(
             registry.sent_bytes()? < 2 * base.blob.len(),
             "the registry sent the base layer more than once"
         );
-        platforms(cluster, &registry, &image)?;
-        tools(cluster, &registry, dir.path())?;
-        signatures(cluster, &registry, &image, dir.path())?;
-        says(cluster, &format!("image search {host}/ap"), "", &[&format!("{host}/app")])?;
-        says(cluster, &format!("image search --tags {host}/app"), "", &["app:1", "app:multi"])?;
+        check_platforms(cluster, &registry, &image)?;
+        check_tool_interop(cluster, &registry, dir.path())?;
+        check_signatures(cluster, &registry, &image, dir.path())?;
+        expect_success(cluster, &format!("image search {host}/ap"), "", &[&format!("{host}/app")])?;
+        expect_success(cluster, &format!("image search --tags {host}/app"), "", &["app:1", "app:multi"])?;
         cluster.apply(&workload("user", 0, "base:1"))?;
-        refuses(cluster, "image prune", "", &["built:1", "--force"])?;
-        says(cluster, "image prune --force", "", &["image/built:1 deleted"])?;
-        says(cluster, "image inspect base:1", "", &["PATH=/bin"])
+        expect_failure(cluster, "image prune", "", &["built:1", "--force"])?;
+        expect_success(cluster, "image prune --force", "", &["image/built:1 deleted"])?;
+        expect_success(cluster, "image inspect base:1", "", &["PATH=/bin"])
     })
 }
 
 /// Checks that a multi-platform index can be pulled by digest and reaches all nodes, and that an index
 /// without the host's architecture is rejected.
-fn platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()> {
-    let (mut ours, mut foreign) = (image.clone(), registry.put_image("app:other", &[&version("foreign")?])?);
+fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()> {
+    let (mut ours, mut foreign) =
+        (image.clone(), registry.put_image("app:other", &[&version_layer("foreign")?])?);
     ours["platform"] = json!({ "os": "linux", "architecture": Platform::host().architecture });
     foreign["platform"] = json!({ "os": "linux", "architecture": "s390x" });
     let index = |all: &[&Value]| json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": all });
@@ -225,19 +268,19 @@ fn platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()
         registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?,
         format!("{}/app", registry.address),
     );
-    refuses(cluster, &format!("image pull {name}:foreign"), "", &["only for: linux/s390x"])?;
-    says(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
-    says(
+    expect_failure(cluster, &format!("image pull {name}:foreign"), "", &["only for: linux/s390x"])?;
+    expect_success(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
+    expect_success(
         cluster,
         "apply -f - --wait --timeout 60s",
         &workload("pinned", 2, &format!("{name}@{}", digest(&both)?)),
         &[],
     )?;
-    says(cluster, "exec pinned-1 cat /version", "", &["one"])
+    expect_success(cluster, "exec pinned-1 cat /version", "", &["one"])
 }
 
 /// Checks that images round-trip between the cluster and skopeo, buildah and podman.
-fn tools(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
+fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
     let (host, here) = (registry.address, dir.display());
     let storage = format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
     std::fs::write(dir.join("storage.conf"), storage)?;
@@ -260,22 +303,27 @@ fn tools(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
         $podman load -i saved.tar
         clusterctl image push {host}/docker:1 loaded:1
         clusterctl image import saved.tar --name again:1",
-        built_programs()?.display(),
+        built_binaries_dir()?.display(),
         cluster.dir().display(),
     );
-    inside(&cluster.netns("client")?, || sh(dir, &script))?;
-    says(cluster, "image history built:1", "", &["echo $V", "a test"])?;
-    says(cluster, "image inspect built:1 -o json", "", &["Healthcheck"])?;
-    says(cluster, "run --rm loaded:1 cat /version", "", &["two"])?;
-    says(cluster, &format!("run --rm {host}/copied:1 cat /version"), "", &["two"])
+    in_netns(&cluster.netns("client")?, || sh(dir, &script))?;
+    expect_success(cluster, "image history built:1", "", &["echo $V", "a test"])?;
+    expect_success(cluster, "image inspect built:1 -o json", "", &["Healthcheck"])?;
+    expect_success(cluster, "run --rm loaded:1 cat /version", "", &["two"])?;
+    expect_success(cluster, &format!("run --rm {host}/copied:1 cat /version"), "", &["two"])
 }
 
 /// Checks signature verification. Debian has no cosign, so openssl signs in cosign's format. The tests of
 /// `container-registry` use real cosign signatures.
-fn signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path) -> Result<()> {
+fn check_signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path) -> Result<()> {
     sh(dir, "for key in ours theirs; do openssl ecparam -genkey -name prime256v1 -out $key; done")?;
     sh(dir, "openssl ec -in ours -pubout -out ours.pub")?;
-    says(cluster, &format!("registry login default --signed-by {}/ours.pub", dir.display()), "", &[])?;
+    expect_success(
+        cluster,
+        &format!("registry login default --signed-by {}/ours.pub", dir.display()),
+        "",
+        &[],
+    )?;
     let critical = json!({ "type": "cosign container image signature", "image": { "docker-manifest-digest": digest(image)? } });
     let (document, tag) = (
         json!({ "critical": critical }).to_string(),
@@ -293,15 +341,15 @@ fn signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path)
         registry.put_artifact(&tag, &json!({}), &[blob])
     };
     let pull = format!("image pull {}/app:1", registry.address);
-    refuses(cluster, &pull, "", &["isn't signed", "other signatures: 0"])?;
+    expect_failure(cluster, &pull, "", &["isn't signed", "other signatures: 0"])?;
     sign("theirs")?;
-    refuses(cluster, &pull, "", &["isn't signed", "other signatures: 1"])?;
+    expect_failure(cluster, &pull, "", &["isn't signed", "other signatures: 1"])?;
     sign("ours")?;
-    says(cluster, &pull, "", &["pulled"])
+    expect_success(cluster, &pull, "", &["pulled"])
 }
 
-fn version(text: &str) -> Result<Layer> {
-    Layer::made_by(&format!("echo {text} >version"))
+fn version_layer(text: &str) -> Result<Layer> {
+    Layer::from_script(&format!("echo {text} >version"))
 }
 
 fn digest(descriptor: &Value) -> Result<&str> {
@@ -309,33 +357,36 @@ fn digest(descriptor: &Value) -> Result<&str> {
 }
 
 fn workload(name: &str, replicas: u32, image: &str) -> String {
-    hurried(&shell(name, replicas, COUNT)).replace("busybox:1", image)
+    without_min_ready(&shell(name, replicas, COUNTER_SCRIPT)).replace("busybox:1", image)
 }
 
-fn with_policy(manifest: &str, policy: &str) -> String {
+fn with_pull_policy(manifest: &str, policy: &str) -> String {
     manifest.replace("command:", &format!("imagePullPolicy: {policy}\n        command:"))
 }
 
 /// Checks that a `clusterctl` command succeeds and prints every string in `words`.
-fn says(cluster: &Cluster, line: &str, input: &str, words: &[&str]) -> Result<()> {
-    let (succeeded, said) = printed(cluster, line, input)?;
-    ensure!(succeeded && words.iter().all(|word| said.contains(word)), "`{line}` must succeed and print {words:?}: {said}");
-    Ok(())
-}
-
-/// Checks that a `clusterctl` command fails and prints every string in `words`.
-fn refuses(cluster: &Cluster, line: &str, input: &str, words: &[&str]) -> Result<()> {
-    let (succeeded, said) = printed(cluster, line, input)?;
+fn expect_success(cluster: &Cluster, line: &str, input: &str, expected: &[&str]) -> Result<()> {
+    let (succeeded, output) = run_ctl(cluster, line, input)?;
     ensure!(
-        !succeeded && words.iter().all(|word| said.contains(word)),
-        "`{line}` must fail with {words:?}: {said}"
+        succeeded && expected.iter().all(|word| output.contains(word)),
+        "`{line}` must succeed and print {expected:?}: {output}"
     );
     Ok(())
 }
 
-fn printed(cluster: &Cluster, line: &str, input: &str) -> Result<(bool, String)> {
+/// Checks that a `clusterctl` command fails and prints every string in `words`.
+fn expect_failure(cluster: &Cluster, line: &str, input: &str, expected: &[&str]) -> Result<()> {
+    let (succeeded, output) = run_ctl(cluster, line, input)?;
+    ensure!(
+        !succeeded && expected.iter().all(|word| output.contains(word)),
+        "`{line}` must fail with {expected:?}: {output}"
+    );
+    Ok(())
+}
+
+fn run_ctl(cluster: &Cluster, line: &str, input: &str) -> Result<(bool, String)> {
     let output = cluster.ctl_output(&line.split(' ').collect::<Vec<_>>(), input.as_bytes())?;
-    let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
-    print!("$ clusterctl {line}\n{said}");
-    Ok((output.status.success(), said))
+    let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    print!("$ clusterctl {line}\n{text}");
+    Ok((output.status.success(), text))
 }

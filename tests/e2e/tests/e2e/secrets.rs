@@ -2,22 +2,22 @@
 //! nowhere else.
 
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::wait;
 use std::process::Command;
 use std::time::Duration;
 
-const SIZE: Size = Size { schedulers: 1, nodes: 2 };
-const SOON: Duration = Duration::from_secs(30);
+const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Prefix of every secret value. `PATTERN` matches it as text, base64 or a list of bytes, but doesn't match
+/// Prefix of every secret value. `SECRET_PATTERN` matches it as text, base64 or a list of bytes, but doesn't match
 /// itself.
-const MARK: &str = "xyzzy-plugh-";
-const PATTERN: &str = "xyzzy-pl[u]gh|eHl6enkt[c]Gx1|120, ?121, ?122, ?122";
+const SECRET_PREFIX: &str = "xyzzy-plugh-";
+const SECRET_PATTERN: &str = "xyzzy-pl[u]gh|eHl6enkt[c]Gx1|120, ?121, ?122, ?122";
 
 /// A workload that holds two of its mounted files open, and exits if its password ends in `bad`. In its
 /// image, `/bin` is a symlink.
-const SHOP: &str = r#"
+const SHOP_MANIFEST: &str = r#"
 apiVersion: dray/v1
 kind: Workload
 metadata: { name: shop }
@@ -59,23 +59,29 @@ binaryData: { b: dHdv }
 "#;
 
 /// Waits until `script`, run in `shop-0`, prints `expected` (ignoring the secret prefix).
-fn sees(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
-    wait::settled(script, SOON, || {
-        let said = cluster.ctl(&["exec", "shop-0", "--", "sh", "-c", script])?;
-        ensure!(said.replace(MARK, "").trim() == expected, "the task printed {said:?}, expected {expected:?}");
+fn wait_for_output(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
+    wait::until_ok(script, WAIT_TIMEOUT, || {
+        let output = cluster.ctl(&["exec", "shop-0", "--", "sh", "-c", script])?;
+        ensure!(
+            output.replace(SECRET_PREFIX, "").trim() == expected,
+            "the task printed {output:?}, expected {expected:?}"
+        );
         Ok(())
     })
 }
 
-fn store(cluster: &Cluster, verb: &str, key: &str, value: &str) -> Result<String> {
-    cluster.ctl_with(&["secret", verb, "db", "--from-stdin", key], format!("{MARK}{value}\n").as_bytes())
+fn store_secret(cluster: &Cluster, verb: &str, key: &str, value: &str) -> Result<String> {
+    cluster.ctl_with_stdin(
+        &["secret", verb, "db", "--from-stdin", key],
+        format!("{SECRET_PREFIX}{value}\n").as_bytes(),
+    )
 }
 
 /// Lists the files under `places` that contain a secret value, searching as `user` in the daemon's mount
 /// namespace.
-fn found(cluster: &Cluster, daemon: &str, user: u32, places: &str) -> Result<String> {
+fn find_secret_files(cluster: &Cluster, daemon: &str, user: u32, paths: &str) -> Result<String> {
     let script = format!(
-        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlasE -D skip '{PATTERN}' {places}"
+        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlasE -D skip '{SECRET_PATTERN}' {paths}"
     );
     let namespace = format!("--mount=/proc/{}/ns/mnt", cluster.pid(daemon)?);
     let output = Command::new("nsenter").args([&namespace, "sh", "-c", &script]).output()?;
@@ -84,45 +90,51 @@ fn found(cluster: &Cluster, daemon: &str, user: u32, places: &str) -> Result<Str
 }
 
 /// Checks that only root on the task's node can find a secret value, and only in memory.
-fn is_hidden(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
-    ensure!(!found(cluster, home, 0, "/run/dray/secrets")?.is_empty(), "the search doesn't find secrets even where they are stored");
+fn check_no_leak(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
+    ensure!(
+        !find_secret_files(cluster, home, 0, "/run/dray/secrets")?.is_empty(),
+        "the search doesn't find secrets even where they are stored"
+    );
     let disks = cluster.dir().display().to_string();
     let public = "/run/dray /run/dray/secrets/*/*/* /proc/*/cmdline /proc/*/environ";
-    for (daemon, user, places) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)] {
-        let files = found(cluster, daemon, user, places)?;
+    for (daemon, user, paths) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)] {
+        let files = find_secret_files(cluster, daemon, user, paths)?;
         ensure!(files.is_empty(), "user {user} on {daemon} can read a secret in {files}");
     }
     for kind in ["secrets", "workloads", "tasks", "events"] {
-        ensure!(!cluster.ctl(&["get", kind, "-o", "json"])?.contains(MARK), "`get {kind}` shows a secret");
+        ensure!(
+            !cluster.ctl(&["get", kind, "-o", "json"])?.contains(SECRET_PREFIX),
+            "`get {kind}` shows a secret"
+        );
     }
     Ok(())
 }
 
-fn begin(cluster: &Cluster) -> Result<()> {
+fn deploy_shop(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
-    let refused = cluster.ctl_refused(&["apply", "-f", "-"], SHOP.as_bytes())?;
+    let refused = cluster.ctl_refused(&["apply", "-f", "-"], SHOP_MANIFEST.as_bytes())?;
     ensure!(refused.contains("there is no secret db") && !refused.contains("no config"), "{refused}");
     ensure!(!cluster.ctl(&["config", "ls"])?.contains("site"), "a rejected `apply` stored a config");
-    store(cluster, "create", "password", "first")?;
-    store(cluster, "set", "key", "short")?;
+    store_secret(cluster, "create", "password", "first")?;
+    store_secret(cluster, "set", "key", "short")?;
     for is_first in [true, false] {
-        let said = String::from_utf8(
-            cluster.ctl_output(&["apply", "--no-wait", "-f", "-"], SHOP.as_bytes())?.stderr,
+        let message = String::from_utf8(
+            cluster.ctl_output(&["apply", "--no-wait", "-f", "-"], SHOP_MANIFEST.as_bytes())?.stderr,
         )?;
-        ensure!(said.contains("API_TOKEN looks like a password") == is_first, "{said}");
+        ensure!(message.contains("API_TOKEN looks like a password") == is_first, "{message}");
     }
     Ok(())
 }
 
 #[test]
-fn secrets_move_with_their_task_change_in_place_and_stay_hidden() -> Result<()> {
-    with("secrets", SIZE, |cluster| {
-        begin(cluster)?;
-        let home = cluster.running("shop-0")?.node;
+fn secrets_migrate_update_in_place_and_never_leak() -> Result<()> {
+    with_cluster("secrets", SIZE, |cluster| {
+        deploy_shop(cluster)?;
+        let home = cluster.wait_running("shop-0")?.node;
         let other = if home == "node-1" { "node-2" } else { "node-1" };
         let all = "echo $PASSWORD $(cat /data/key) $(stat -c %a:%u /data/key) $(cat /etc/site/*)";
-        sees(cluster, all, "first short 400:1000 onetwo")?;
-        sees(cluster, "chmod 600 /data/key 2>/dev/null || echo read-only", "read-only")?;
+        wait_for_output(cluster, all, "first short 400:1000 onetwo")?;
+        wait_for_output(cluster, "chmod 600 /data/key 2>/dev/null || echo read-only", "read-only")?;
         let as_root = cluster.ctl(&[
             "exec",
             "-u0",
@@ -134,51 +146,54 @@ fn secrets_move_with_their_task_change_in_place_and_stay_hidden() -> Result<()> 
             "echo x >key || echo $(id -u) $PWD $A",
         ])?;
         ensure!(as_root.trim() == "0 /data b", "{as_root}");
-        is_hidden(cluster, &home, other)?;
-        cluster.moved("shop-0", other)?;
-        is_hidden(cluster, other, &home)?;
+        check_no_leak(cluster, &home, other)?;
+        cluster.migrate_and_wait("shop-0", other)?;
+        check_no_leak(cluster, other, &home)?;
 
         cluster.restart(other)?;
-        store(cluster, "set", "key", "much-longer")?;
+        store_secret(cluster, "set", "key", "much-longer")?;
         cluster.ctl(&["config", "set", "site", "--replace", "--from-literal", "a=three"])?;
-        sees(cluster, all, "first much-longer 400:1000 three")?;
-        let refused = format!("{:#?}", cluster.moved("shop-0", &home).map(drop));
+        wait_for_output(cluster, all, "first much-longer 400:1000 three")?;
+        let refused = format!("{:#?}", cluster.migrate_and_wait("shop-0", &home).map(drop));
         ensure!(refused.contains("earlier version of /etc/site/a"), "{refused}");
-        sees(cluster, "kill $(cat /tmp/holder)", "")?;
-        cluster.moved("shop-0", &home)?;
-        sees(cluster, all, "first much-longer 400:1000 three")?;
+        wait_for_output(cluster, "kill $(cat /tmp/holder)", "")?;
+        cluster.migrate_and_wait("shop-0", &home)?;
+        wait_for_output(cluster, all, "first much-longer 400:1000 three")?;
         ensure!(cluster.task("shop-0")?.restarts == 0, "the task was restarted");
 
         ensure!(cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("used by workload/shop"));
-        cluster.ctl_with(&["delete", "-f", "-", "--wait", "--volumes"], SHOP.as_bytes())?;
-        ensure!(found(cluster, &home, 0, "/run/dray")?.is_empty(), "a secret remains on the node after its task was deleted");
+        cluster.ctl_with_stdin(&["delete", "-f", "-", "--wait", "--volumes"], SHOP_MANIFEST.as_bytes())?;
+        ensure!(
+            find_secret_files(cluster, &home, 0, "/run/dray")?.is_empty(),
+            "a secret remains on the node after its task was deleted"
+        );
         cluster.ctl(&["secret", "rm", "db"]).map(drop)
     })
 }
 
 #[test]
-fn a_new_value_is_a_new_revision_and_a_bad_one_is_taken_back() -> Result<()> {
-    with("rotation", SIZE, |cluster| {
-        begin(cluster)?;
-        cluster.running("shop-0")?;
+fn secret_change_rolls_out_and_bad_value_rolls_back() -> Result<()> {
+    with_cluster("rotation", SIZE, |cluster| {
+        deploy_shop(cluster)?;
+        cluster.wait_running("shop-0")?;
         let own = "tr '\\0' '\\n' </proc/1/environ | grep PASSWORD";
-        ensure!(store(cluster, "set", "password", "second")?.contains("revision 2"));
+        ensure!(store_secret(cluster, "set", "password", "second")?.contains("revision 2"));
         cluster.ctl(&["rollout", "status", "shop"])?;
-        sees(cluster, own, "PASSWORD=second")?;
+        wait_for_output(cluster, own, "PASSWORD=second")?;
         cluster.restart("scheduler-1")?;
-        sees(cluster, own, "PASSWORD=second")?;
-        store(cluster, "set", "password", "bad")?;
-        wait::until("a rollback", SOON, || {
+        wait_for_output(cluster, own, "PASSWORD=second")?;
+        store_secret(cluster, "set", "password", "bad")?;
+        wait::until("a rollback", WAIT_TIMEOUT, || {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "RolledBack"))
         })?;
-        sees(cluster, own, "PASSWORD=second")?;
+        wait_for_output(cluster, own, "PASSWORD=second")?;
         cluster.ctl(&["secret", "create", "p-s-env", "--from-literal", "a=b"])?;
         let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
         for verb in ["apply", "--no-wait", "delete"] {
             let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
             ensure!(refused.contains("secret/p-s-env exists and doesn't belong"), "{refused}");
         }
-        ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{MARK}bad"));
+        ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{SECRET_PREFIX}bad"));
         Ok(())
     })
 }

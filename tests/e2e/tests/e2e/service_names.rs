@@ -2,15 +2,15 @@
 //! TCP instead of MPTCP, and port conflict detection.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::manifest::{COUNT, python, shell};
-use dray_e2e::registry::inside;
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, python, shell};
+use dray_e2e::registry::in_netns;
 use dray_e2e::wait;
 use std::net::TcpListener;
 use std::time::Duration;
 
-const TWO: Size = Size { schedulers: 1, nodes: 2 };
-const SOON: Duration = Duration::from_secs(30);
+const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that listens the way Go has since 1.24: with MPTCP if the kernel offers it, otherwise with TCP.
 const GO_LISTENER: &str = "
@@ -31,16 +31,16 @@ while True:
 ";
 
 #[test]
-fn a_server_that_prefers_mptcp_migrates() -> Result<()> {
-    with("mptcp", TWO, |cluster| {
+fn server_preferring_mptcp_migrates() -> Result<()> {
+    with_cluster("mptcp", TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(&python("go", GO_LISTENER))?;
-        let home = cluster.running("go-0")?.node;
-        wait::settled("the server to listen", SOON, || {
+        let home = cluster.wait_running("go-0")?.node;
+        wait::until_ok("the server to listen", WAIT_TIMEOUT, || {
             ensure!(cluster.ctl(&["logs", "go-0"])?.contains("listens"), "the server isn't listening");
             Ok(())
         })?;
-        cluster.moved("go-0", &other_node(cluster, &home)?)?;
+        cluster.migrate_and_wait("go-0", &other_node(cluster, &home)?)?;
         // MPTCP must also be disabled in the network namespace on the target.
         let setting = "print(open('/proc/sys/net/mptcp/enabled').read().strip())";
         let enabled = cluster.ctl_output(&["exec", "go-0", "--", "python3", "-c", setting], b"")?;
@@ -50,41 +50,45 @@ fn a_server_that_prefers_mptcp_migrates() -> Result<()> {
 }
 
 #[test]
-fn a_name_means_one_address_whoever_is_ready() -> Result<()> {
-    with("stable-names", TWO, |cluster| {
+fn service_ip_is_stable_regardless_of_readiness() -> Result<()> {
+    with_cluster("stable-names", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let never_ready = "healthcheck: { exec: { command: [/bin/sh, -c, exit 1] } }\n        command:";
         let api =
             shell("api", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www");
         let api = api.replacen("command:", never_ready, 1);
         cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
-        cluster.apply(&format!("{}  hostAliases: {{ backend: api }}\n", shell("proxy", 1, COUNT)))?;
-        cluster.running("proxy-0")?;
-        let look_up = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
-        prints(cluster, "wget -qO- http://backend/", "hello")?;
-        let kept = in_proxy(cluster, look_up)?;
-        ensure!(kept != cluster.task("api-0")?.ip.to_string(), "the name resolves to the task's IP instead of the service IP");
+        cluster
+            .apply(&format!("{}  hostAliases: {{ backend: api }}\n", shell("proxy", 1, COUNTER_SCRIPT)))?;
+        cluster.wait_running("proxy-0")?;
+        let lookup = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
+        wait_for_output(cluster, "wget -qO- http://backend/", "hello")?;
+        let kept = in_proxy(cluster, lookup)?;
+        ensure!(
+            kept != cluster.task("api-0")?.ip.to_string(),
+            "the name resolves to the task's IP instead of the service IP"
+        );
 
         cluster.ctl(&["delete", "api"])?;
         cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
-        prints(cluster, &format!("wget -qO- http://{kept}/"), "hello")?;
+        wait_for_output(cluster, &format!("wget -qO- http://{kept}/"), "hello")?;
         cluster.apply(&api)?;
-        prints(cluster, &format!("wget -qO- http://{kept}/ || echo refused"), "refused")?;
-        prints(cluster, &look_up.replace("backend", "backend 127.0.0.11"), &kept)?;
-        prints(cluster, look_up, &kept)
+        wait_for_output(cluster, &format!("wget -qO- http://{kept}/ || echo refused"), "refused")?;
+        wait_for_output(cluster, &lookup.replace("backend", "backend 127.0.0.11"), &kept)?;
+        wait_for_output(cluster, lookup, &kept)
     })
 }
 
 #[test]
-fn a_port_conflict_is_judged_by_what_listens_now() -> Result<()> {
-    with("port-conflicts", TWO, |cluster| {
+fn port_conflicts_use_current_listeners() -> Result<()> {
+    with_cluster("port-conflicts", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let publishing = |port: u16| {
             let ports = format!("ports: [{{ port: 80, publish: {port} }}]\n        command:");
             shell("dns", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www")
                 .replace("command:", &ports)
         };
-        let listen = || inside(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
+        let listen = || in_netns(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
         let listener = listen()?;
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], publishing(8099).as_bytes())?;
         ensure!(refused.contains("something else listens on port 8099 of node-2"), "{refused}");
@@ -96,12 +100,12 @@ fn a_port_conflict_is_judged_by_what_listens_now() -> Result<()> {
         // The agent's DNS resolver listens on port 53 by now. A new agent session must not report that as a
         // conflict.
         cluster.restart("scheduler-1")?;
-        cluster.apply(&shell("proxy", 1, COUNT))?;
-        cluster.running("proxy-0")?;
+        cluster.apply(&shell("proxy", 1, COUNTER_SCRIPT))?;
+        cluster.wait_running("proxy-0")?;
         cluster.apply(&publishing(53))?;
         let node = cluster.member("node-2")?.underlay();
-        prints(cluster, &format!("wget -qO- http://{node}:53/"), "hello")?;
-        prints(cluster, "wget -qO- http://dns/", "hello")
+        wait_for_output(cluster, &format!("wget -qO- http://{node}:53/"), "hello")?;
+        wait_for_output(cluster, "wget -qO- http://dns/", "hello")
     })
 }
 
@@ -110,8 +114,8 @@ fn in_proxy(cluster: &Cluster, script: &str) -> Result<String> {
 }
 
 /// Waits until a script in the task `proxy-0` prints the expected text.
-fn prints(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
-    wait::settled(script, SOON, || {
+fn wait_for_output(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
+    wait::until_ok(script, WAIT_TIMEOUT, || {
         let printed = in_proxy(cluster, script)?;
         ensure!(printed == expected, "the script printed {printed:?}");
         Ok(())

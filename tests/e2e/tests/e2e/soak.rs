@@ -5,12 +5,13 @@ use dray_e2e::cluster::repository;
 use dray_e2e::soak::Soak;
 
 #[test]
-fn fifty_moves_with_a_fault_each() -> Result<()> {
-    let soak = Soak { name: "soak", first: 1, moves: 50, keep: repository().join("target/soak") };
+fn fifty_migrations_with_random_faults() -> Result<()> {
+    let soak =
+        Soak { name: "soak", first_seed: 1, migrations: 50, output_dir: repository().join("target/soak") };
     let tally = soak.run(&mut |_| {})?;
-    println!("{}\n{}", tally.table(), tally.line());
-    let failures = tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.what));
+    println!("{}\n{}", tally.table(), tally.summary());
+    let failures = tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.message));
     let failures: Vec<_> = failures.collect();
-    ensure!(failures.is_empty(), "{}\nlogs are in {}", failures.join("\n"), soak.keep.display());
+    ensure!(failures.is_empty(), "{}\nlogs are in {}", failures.join("\n"), soak.output_dir.display());
     Ok(())
 }

@@ -1,15 +1,15 @@
 //! Rolling updates: automatic rollback of failing releases, `rollout undo`, update order, and in-place
 //! updates.
 
-use crate::THREE;
+use crate::THREE_MACHINES;
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::time::Duration;
 
-const GOOD: &str = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
-const SOON: Duration = Duration::from_secs(60);
+const HEALTHY_SCRIPT: &str = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a manifest with three replicas that run `script`. Each must be ready for `min_ready` before the
 /// next is replaced.
@@ -18,12 +18,12 @@ fn release(script: &str, min_ready: &str) -> String {
 }
 
 /// Applies a manifest and waits for the rollout to succeed.
-fn waited(cluster: &Cluster, manifest: &str) -> Result<String> {
-    cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
+fn apply_and_wait(cluster: &Cluster, manifest: &str) -> Result<String> {
+    cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
 }
 
 /// Applies a manifest whose rollout must fail, and returns the error message.
-fn failed(cluster: &Cluster, manifest: &str) -> Result<String> {
+fn apply_failing(cluster: &Cluster, manifest: &str) -> Result<String> {
     cluster.ctl_refused(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
 }
 
@@ -33,28 +33,34 @@ fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
 }
 
 /// Checks that only the last task was updated, and that it was then rolled back to the previous release.
-fn only_the_last_was_replaced(cluster: &Cluster, before: &[u64]) -> Result<()> {
+fn check_last_task_rolled_back(cluster: &Cluster, before: &[u64]) -> Result<()> {
     let status = cluster.ctl_refused(&["rollout", "status", "web"], b"")?;
     ensure!(status.contains("revision 2 has failed"), "{status}");
-    wait::settled("the previous release to be restored", SOON, || {
+    wait::until_ok("the previous release to be restored", WAIT_TIMEOUT, || {
         let after = epochs(cluster)?;
-        ensure!(after[..2] == before[..2], "the first two tasks were replaced: epochs went from {before:?} to {after:?}");
-        ensure!(after[2] == before[2] + 2, "the last task should be replaced twice: epochs went from {before:?} to {after:?}");
+        ensure!(
+            after[..2] == before[..2],
+            "the first two tasks were replaced: epochs went from {before:?} to {after:?}"
+        );
+        ensure!(
+            after[2] == before[2] + 2,
+            "the last task should be replaced twice: epochs went from {before:?} to {after:?}"
+        );
         ensure!(cluster.tasks()?.iter().all(|task| task.ready), "not all tasks are ready");
         Ok(())
     })
 }
 
 #[test]
-fn a_release_that_fails_at_once_replaces_one_task_and_is_rolled_back() -> Result<()> {
-    with("bad-release", THREE, |cluster| {
+fn crashing_release_rolls_back_after_one_task() -> Result<()> {
+    with_cluster("bad-release", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        waited(cluster, &release(GOOD, "10s"))?;
+        apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "10s"))?;
         let before = epochs(cluster)?;
-        let said = failed(cluster, &release("echo no such database; exit 3", "10s"))?;
-        ensure!(said.contains("revision 2 has failed; revision 3 replaces it"), "{said}");
-        ensure!(said.contains("task/web-2") && said.contains("| no such database"), "{said}");
-        only_the_last_was_replaced(cluster, &before)?;
+        let stderr = apply_failing(cluster, &release("echo no such database; exit 3", "10s"))?;
+        ensure!(stderr.contains("revision 2 has failed; revision 3 replaces it"), "{stderr}");
+        ensure!(stderr.contains("task/web-2") && stderr.contains("| no such database"), "{stderr}");
+        check_last_task_rolled_back(cluster, &before)?;
         let history = cluster.ctl(&["rollout", "history", "web"])?;
         ensure!(history.contains("rollback to 1") && history.contains("no such database"), "{history}");
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
@@ -62,27 +68,28 @@ fn a_release_that_fails_at_once_replaces_one_task_and_is_rolled_back() -> Result
 }
 
 #[test]
-fn a_release_that_fails_after_seconds_is_rolled_back_too() -> Result<()> {
-    with("late-failure", THREE, |cluster| {
+fn late_failing_release_rolls_back() -> Result<()> {
+    with_cluster("late-failure", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        waited(cluster, &release(GOOD, "5s"))?;
+        apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "5s"))?;
         let before = epochs(cluster)?;
-        let said = failed(cluster, &release("echo working; sleep 2; echo out of luck; exit 1", "5s"))?;
-        ensure!(said.contains("revision 2 has failed") && said.contains("| out of luck"), "{said}");
-        only_the_last_was_replaced(cluster, &before)?;
+        let stderr =
+            apply_failing(cluster, &release("echo working; sleep 2; echo out of luck; exit 1", "5s"))?;
+        ensure!(stderr.contains("revision 2 has failed") && stderr.contains("| out of luck"), "{stderr}");
+        check_last_task_rolled_back(cluster, &before)?;
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
 #[test]
-fn undo_brings_the_release_before_back_and_an_old_copy_overwrites_nothing() -> Result<()> {
-    with("undo", THREE, |cluster| {
+fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
+    with_cluster("undo", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        waited(cluster, &release(&format!("echo first; {GOOD}"), "0s"))?;
+        apply_and_wait(cluster, &release(&format!("echo first; {HEALTHY_SCRIPT}"), "0s"))?;
         let refused = cluster.ctl_refused(&["rollout", "undo", "web"], b"")?;
         ensure!(refused.contains("no earlier revision"), "{refused}");
         let copy = cluster.ctl(&["get", "workload", "web", "-o", "yaml"])?;
-        waited(cluster, &release(&format!("echo second; {GOOD}"), "0s"))?;
+        apply_and_wait(cluster, &release(&format!("echo second; {HEALTHY_SCRIPT}"), "0s"))?;
         ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");
 
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], copy.as_bytes())?;
@@ -100,16 +107,16 @@ fn undo_brings_the_release_before_back_and_an_old_copy_overwrites_nothing() -> R
 /// With `order: startFirst`, the number of ready tasks never drops below the replica count, and every task is
 /// replaced.
 #[test]
-fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
-    with("start-first", THREE, |cluster| {
+fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
+    with_cluster("start-first", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let release = |word: &str| {
             let policy = "  update: { minReady: 500ms, order: startFirst }\n  disruptionBudget: 0\n";
-            format!("{}{policy}", shell("web", 2, &format!("echo {word}; {GOOD}")))
+            format!("{}{policy}", shell("web", 2, &format!("echo {word}; {HEALTHY_SCRIPT}")))
         };
-        waited(cluster, &release("first"))?;
+        apply_and_wait(cluster, &release("first"))?;
         cluster.apply(&release("second"))?;
-        wait::until("the rolling update to finish", SOON, || {
+        wait::until("the rolling update to finish", WAIT_TIMEOUT, || {
             let tasks = cluster.tasks()?;
             let ready = tasks.iter().filter(|task| task.ready).count();
             ensure!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
@@ -121,17 +128,17 @@ fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
 }
 
 #[test]
-fn limits_and_grace_change_while_a_task_runs() -> Result<()> {
-    with("adjusted", THREE, |cluster| {
+fn limits_and_grace_period_update_in_place() -> Result<()> {
+    with_cluster("adjusted", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        let manifest = shell("web", 1, GOOD);
-        waited(cluster, &manifest)?;
+        let manifest = shell("web", 1, HEALTHY_SCRIPT);
+        apply_and_wait(cluster, &manifest)?;
         let (before, quota) = (cluster.task("web-0")?, cluster.cpu_quota("web-0")?);
         let changed = manifest
             .replace("limits: {", "limits: { cpu: 250m,")
             .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 2s");
-        waited(cluster, &changed)?;
-        wait::settled("the new CPU limit to be applied", SOON, || {
+        apply_and_wait(cluster, &changed)?;
+        wait::until_ok("the new CPU limit to be applied", WAIT_TIMEOUT, || {
             let now = cluster.cpu_quota("web-0")?;
             ensure!(
                 now != quota && now.iter().any(|quota| quota.contains("25000")),

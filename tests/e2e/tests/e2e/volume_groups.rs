@@ -2,31 +2,31 @@
 //! either complete or reported as incomplete.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::disks::Full;
-use dray_e2e::cluster::{Cluster, Size, with, with_disks};
+use dray_e2e::cluster::disks::FullDisk;
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const TWO: Size = Size { schedulers: 1, nodes: 2 };
-const TIMEOUT: Duration = Duration::from_secs(90);
+const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Script that prints the counters it finds at startup, then keeps incrementing them: first in `/wal`, then
 /// in `/data`.
-const COUNT: &str = "echo found $(cat /wal/n /data/n); n=$(cat /data/n); trap 'exit 0' TERM; \
+const COUNTER_SCRIPT: &str = "echo found $(cat /wal/n /data/n); n=$(cat /data/n); trap 'exit 0' TERM; \
     while true; do n=$((n+1)); for v in wal data; do echo $n >/$v/new; mv /$v/new /$v/n; done; sleep 0.01; done";
 
 fn counter(settings: &str) -> String {
     let volume = |name| format!("{{ name: {name}, mountPath: /{name}, size: 16Mi, {settings} }}");
     let volumes = format!("volumes: [{}, {}]\n        resources:", volume("data"), volume("wal"));
-    shell("db", 1, COUNT).replace("resources:", &volumes)
+    shell("db", 1, COUNTER_SCRIPT).replace("resources:", &volumes)
 }
 
 /// Returns the counter that the task found at startup. Fails if the two volumes are from different points in
 /// time.
-fn found(cluster: &Cluster) -> Result<u64> {
-    let line = wait::until("the task to start", TIMEOUT, || {
+fn count_at_startup(cluster: &Cluster) -> Result<u64> {
+    let line = wait::until("the task to start", WAIT_TIMEOUT, || {
         Ok(cluster.ctl(&["logs", "db-0"])?.lines().find(|line| line.starts_with("found")).map(str::to_owned))
     })?;
     let counts: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
@@ -35,13 +35,13 @@ fn found(cluster: &Cluster) -> Result<u64> {
 }
 
 fn count(cluster: &Cluster) -> Result<u64> {
-    wait::until("a count", TIMEOUT, || {
+    wait::until("a count", WAIT_TIMEOUT, || {
         Ok(Some(cluster.ctl(&["exec", "db-0", "--", "cat", "/data/n"])?.trim().parse()?))
     })
 }
 
-fn shows(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
-    wait::settled(&format!("`{command}` to show {text:?}"), TIMEOUT, || {
+fn wait_for_output(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
+    wait::until_ok(&format!("`{command}` to show {text:?}"), WAIT_TIMEOUT, || {
         let shown = cluster.ctl(&command.split(' ').collect::<Vec<_>>())?;
         ensure!(shown.contains(text), "{shown}");
         Ok(())
@@ -50,25 +50,28 @@ fn shows(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
 
 fn scale(cluster: &Cluster, replicas: &str) -> Result<()> {
     cluster.ctl(&["scale", "--no-wait", "db", "--replicas", replicas])?;
-    wait::settled("the workload to be scaled", TIMEOUT, || {
-        ensure!(cluster.tasks()?.len().to_string() == replicas, "the task count doesn't match the replica count");
+    wait::until_ok("the workload to be scaled", WAIT_TIMEOUT, || {
+        ensure!(
+            cluster.tasks()?.len().to_string() == replicas,
+            "the task count doesn't match the replica count"
+        );
         Ok(())
     })
 }
 
 #[test]
-fn a_group_is_exported_drained_and_attached_as_a_whole() -> Result<()> {
-    with("volume-group", TWO, |cluster| {
+fn group_is_exported_drained_and_attached_atomically() -> Result<()> {
+    with_cluster("volume-group", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&counter(""))?;
-        let home = cluster.running("db-0")?.node;
+        let home = cluster.wait_running("db-0")?.node;
         let before = count(cluster)?;
-        shows(cluster, "get volumes -o json", "usedInodes")?;
+        wait_for_output(cluster, "get volumes -o json", "usedInodes")?;
         let archive = cluster.ctl_output(&["volume", "export", "db-0", "-o", "-"], b"")?.stdout;
         let exported = count(cluster)?;
         let refused = cluster.ctl_refused(&["volume", "import", "db-0"], &archive[..archive.len() - 12])?;
         ensure!(cluster.volumes()?.len() == 2, "a truncated archive was imported: {refused}");
-        cluster.ctl_with(&["volume", "import", "db-0", "-i", "-"], &archive)?;
+        cluster.ctl_with_stdin(&["volume", "import", "db-0", "-i", "-"], &archive)?;
 
         let last = count(cluster)?;
         scale(cluster, "0")?;
@@ -76,44 +79,47 @@ fn a_group_is_exported_drained_and_attached_as_a_whole() -> Result<()> {
         let volumes = cluster.volumes()?;
         ensure!(volumes.len() == 4 && volumes.iter().all(|volume| volume.node != home), "{volumes:?}");
         scale(cluster, "1")?;
-        ensure!(found(cluster)? >= last, "the drain lost writes");
+        ensure!(count_at_startup(cluster)? >= last, "the drain lost writes");
 
         scale(cluster, "0")?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
         scale(cluster, "1")?;
-        ensure!((before..=exported).contains(&found(cluster)?), "the attached volumes don't have the exported data");
+        ensure!(
+            (before..=exported).contains(&count_at_startup(cluster)?),
+            "the attached volumes don't have the exported data"
+        );
         cluster.audit()
     })
 }
 
 #[test]
-fn a_task_leaves_a_node_whose_disk_is_full() -> Result<()> {
-    with_disks("disk-pressure", TWO, 128, |cluster| {
+fn task_migrates_off_node_with_full_disk() -> Result<()> {
+    with_disks("disk-pressure", TWO_NODES, 128, |cluster| {
         cluster.import("busybox")?;
         let volume = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
         cluster.apply(
             &shell("db", 1, "echo kept >/data/file; sync -f /data; echo synced; exec sleep 9999")
                 .replace("resources:", volume),
         )?;
-        let home = cluster.running("db-0")?.node;
-        shows(cluster, "logs db-0", "synced")?;
-        let full = Full::of(&cluster.data_dir(&home)?)?;
-        shows(cluster, "get nodes", "DiskPressure")?;
+        let home = cluster.wait_running("db-0")?.node;
+        wait_for_output(cluster, "logs db-0", "synced")?;
+        let full = FullDisk::of(&cluster.data_dir(&home)?)?;
+        wait_for_output(cluster, "get nodes", "DiskPressure")?;
         cluster.apply(&shell("web", 2, "exec sleep 9999"))?;
         ensure!(
-            cluster.running("web-0")?.node != home && cluster.running("web-1")?.node != home,
+            cluster.wait_running("web-0")?.node != home && cluster.wait_running("web-1")?.node != home,
             "a task was placed on the node with disk pressure"
         );
         cluster.ctl(&["migrate", "db-0", "--wait"])?;
-        shows(cluster, "exec db-0 -- cat /data/file", "kept")?;
+        wait_for_output(cluster, "exec db-0 -- cat /data/file", "kept")?;
         drop(full);
-        shows(cluster, "get events", "NoDiskPressure")
+        wait_for_output(cluster, "get events", "NoDiskPressure")
     })
 }
 
 #[test]
-fn a_compose_volume_follows_its_project() -> Result<()> {
-    with("compose-volumes", TWO, |cluster| {
+fn compose_volume_follows_its_service() -> Result<()> {
+    with_cluster("compose-volumes", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let dir = tempfile::tempdir()?;
         let file = dir.path().join("compose.yaml");
@@ -129,9 +135,9 @@ fn a_compose_volume_follows_its_project() -> Result<()> {
                 format!("name: shop\nservices:\n{services}volumes: {{ up: {{}}, rows: {{}} }}\n"),
             )?;
             let done = cluster.ctl_output(&["apply", "--no-wait", "-f", &file.to_string_lossy()], b"")?;
-            let said = String::from_utf8_lossy(&done.stderr).into_owned();
-            ensure!(done.status.success(), "{said}");
-            Ok(said)
+            let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
+            ensure!(done.status.success(), "{stderr}");
+            Ok(stderr)
         };
         let apart = [("db", "'rows:/rows'"), ("app", "'up:/up'")];
         ensure!(
@@ -139,16 +145,16 @@ fn a_compose_volume_follows_its_project() -> Result<()> {
             "only the first apply should report the new volumes"
         );
         ensure!(
-            cluster.running("shop-db-0")?.node != cluster.running("shop-app-0")?.node,
+            cluster.wait_running("shop-db-0")?.node != cluster.wait_running("shop-app-0")?.node,
             "both services run on the same node"
         );
         cluster.ctl(&["exec", "shop-app-0", "--", "sh", "-c", "echo photo >/up/file"])?;
 
         apply(&[apart[0], apart[1], ("backup", "'rows:/b/rows:ro', 'up:/b/up:ro'")])?;
-        shows(cluster, "exec shop-db-0 -c app -- cat /up/file", "photo")?;
+        wait_for_output(cluster, "exec shop-db-0 -c app -- cat /up/file", "photo")?;
         ensure!(cluster.tasks()?.len() == 1, "app runs twice");
         apply(&[apart[0], ("web", "'up:/up'")])?;
-        shows(cluster, "exec shop-web-0 -- cat /up/file", "photo")?;
+        wait_for_output(cluster, "exec shop-web-0 -- cat /up/file", "photo")?;
         ensure!(cluster.volumes()?.len() == 2, "{:?}", cluster.volumes()?);
         Ok(())
     })
@@ -156,15 +162,15 @@ fn a_compose_volume_follows_its_project() -> Result<()> {
 
 #[test]
 #[ignore = "waits for maxLag and for a node to be lost"]
-fn campaign_a_stale_replica_warns_and_its_failover_waits_for_the_user() -> Result<()> {
-    with_disks("stale-replica", Size { schedulers: 1, nodes: 3 }, 128, |cluster| {
+fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
+    with_disks("stale-replica", ClusterSize { schedulers: 1, nodes: 3 }, 128, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(
             &(counter("replicas: 2, replicationInterval: 5s, maxLag: 10s") + "  onNodeLoss: restart\n"),
         )?;
-        let home = cluster.running("db-0")?.node;
+        let home = cluster.wait_running("db-0")?.node;
         let replica = || {
-            wait::until("a replica", TIMEOUT, || {
+            wait::until("a replica", WAIT_TIMEOUT, || {
                 Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
             })
         };
@@ -172,16 +178,18 @@ fn campaign_a_stale_replica_warns_and_its_failover_waits_for_the_user() -> Resul
         replica()?;
         let last = count(cluster)?;
         scale(cluster, "0")?;
-        shows(cluster, "get volumes", "in sync")?;
+        wait_for_output(cluster, "get volumes", "in sync")?;
         scale(cluster, "1")?;
-        cluster.running("db-0")?;
+        cluster.wait_running("db-0")?;
 
         // After a migration to the replica's node, the source node holds the replica and receives snapshots.
         let primary = replica()?.node;
-        cluster.moved("db-0", &primary)?;
+        cluster.migrate_and_wait("db-0", &primary)?;
         let first = replica()?;
         ensure!(first.node == home, "{first:?}");
-        wait::until("a newer snapshot", TIMEOUT, || Ok(Some(replica()?).filter(|now| now.at != first.at)))?;
+        wait::until("a newer snapshot", WAIT_TIMEOUT, || {
+            Ok(Some(replica()?).filter(|now| now.at != first.at))
+        })?;
 
         let third = cluster
             .node_names()
@@ -189,25 +197,25 @@ fn campaign_a_stale_replica_warns_and_its_failover_waits_for_the_user() -> Resul
             .find(|node| *node != home && *node != primary)
             .context("nodes")?;
         cluster.ctl(&["cordon", &third])?;
-        let full = Full::of(&cluster.data_dir(&home)?)?;
-        shows(cluster, "get events", "ReplicaBehind")?;
-        shows(cluster, "describe volume db-0/wal", "no room beyond its reserve")?;
+        let full = FullDisk::of(&cluster.data_dir(&home)?)?;
+        wait_for_output(cluster, "get events", "ReplicaBehind")?;
+        wait_for_output(cluster, "describe volume db-0/wal", "no room beyond its reserve")?;
         cluster.ctl(&["local", "cut", &primary])?;
-        shows(cluster, "describe task db-0", "more than maxLag (10s)")?;
+        wait_for_output(cluster, "describe task db-0", "more than maxLag (10s)")?;
         drop(full);
         cluster.ctl(&["volume", "failover", "db-0"])?;
-        wait::until("the failover", TIMEOUT, || {
-            Ok(Some(cluster.running("db-0")?).filter(|task| task.node == home))
+        wait::until("the failover", WAIT_TIMEOUT, || {
+            Ok(Some(cluster.wait_running("db-0")?).filter(|task| task.node == home))
         })?;
-        ensure!(found(cluster)? >= last, "the replica is older than the task's first run");
+        ensure!(count_at_startup(cluster)? >= last, "the replica is older than the task's first run");
         cluster.ctl(&["local", "join", &primary]).map(drop)
     })
 }
 
 #[test]
 #[ignore = "waits for an outage, and runs restic a few dozen times"]
-fn campaign_scheduled_backups_outlast_outages_and_a_restore_asks() -> Result<()> {
-    with("backup-service", Size { schedulers: 1, nodes: 1 }, |cluster| {
+fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
+    with_cluster("backup-service", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&counter(""))?;
         let before = count(cluster)?;
@@ -220,7 +228,9 @@ fn campaign_scheduled_backups_outlast_outages_and_a_restore_asks() -> Result<()>
             Ok(command)
         };
         let logged = |text: &str| {
-            wait::until(text, TIMEOUT, || Ok(std::fs::read_to_string(&log)?.contains(text).then_some(())))
+            wait::until(text, WAIT_TIMEOUT, || {
+                Ok(std::fs::read_to_string(&log)?.contains(text).then_some(()))
+            })
         };
 
         cluster.kill("scheduler-1")?;
@@ -241,20 +251,21 @@ fn campaign_scheduled_backups_outlast_outages_and_a_restore_asks() -> Result<()>
         for _ in 0..2 {
             ensure!(volume("backup db-0/wal --keep 1")?.output()?.status.success(), "the backup failed");
         }
-        let asked = String::from_utf8(volume("restore db-0/data")?.output()?.stderr)?;
+        let prompt = String::from_utf8(volume("restore db-0/data")?.output()?.stderr)?;
         let ids: Vec<&str> =
-            asked.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
-        ensure!(ids.len() == 2 && cluster.volumes()?.len() == 2, "{asked}");
+            prompt.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+        ensure!(ids.len() == 2 && cluster.volumes()?.len() == 2, "{prompt}");
         let restored = volume(&format!("restore db-0/data --snapshot {}", ids[0]))?.output()?;
-        let said = String::from_utf8([restored.stdout, restored.stderr].concat())?;
+        let output = String::from_utf8([restored.stdout, restored.stderr].concat())?;
         ensure!(
-            said.contains(&format!("restoring backup {} of ", ids[0])) && said.contains("attach db-0/data.1"),
-            "{said}"
+            output.contains(&format!("restoring backup {} of ", ids[0]))
+                && output.contains("attach db-0/data.1"),
+            "{output}"
         );
         scale(cluster, "0")?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
         scale(cluster, "1")?;
-        ensure!(found(cluster)? >= before, "the restored volumes don't have the backed-up data");
+        ensure!(count_at_startup(cluster)? >= before, "the restored volumes don't have the backed-up data");
         Ok(())
     })
 }

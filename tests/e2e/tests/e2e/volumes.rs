@@ -1,19 +1,19 @@
 //! Volumes persist until they are explicitly deleted, and migrate with their task. Also covers backups and
 //! host paths.
 
-use crate::{QUORUM, THREE};
+use crate::{QUORUM, THREE_MACHINES};
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::manifest::{hurried, load, shell};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::{load, shell, without_min_ready};
 use dray_e2e::wait;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-const PATIENT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that resumes counting from the number stored in its volume, and exits on SIGTERM.
-const COUNT: &str = "cd /data; n=$(cat n 2>/dev/null || echo 0); trap 'exit 1' TERM; \
+const COUNTER_SCRIPT: &str = "cd /data; n=$(cat n 2>/dev/null || echo 0); trap 'exit 1' TERM; \
     while true; do n=$((n+1)); echo $n >new; mv new n; echo count $n; sleep 0.05; done";
 
 /// Adds a volume mounted at `path` to the manifest's container.
@@ -23,8 +23,8 @@ fn with_volume(manifest: &str, path: &str) -> String {
 }
 
 /// Waits until the task's count exceeds `least`, and returns the count.
-fn counts_beyond(cluster: &Cluster, least: u64) -> Result<u64> {
-    wait::until(&format!("a count over {least}"), PATIENT, || {
+fn wait_for_count_above(cluster: &Cluster, least: u64) -> Result<u64> {
+    wait::until(&format!("a count over {least}"), WAIT_TIMEOUT, || {
         let line = cluster.ctl(&["logs", "kept-0", "--tail", "1"])?;
         let count: u64 = line.trim().rsplit(' ').next().and_then(|n| n.parse().ok()).context("no count")?;
         ensure!(count > least, "{count}");
@@ -33,18 +33,18 @@ fn counts_beyond(cluster: &Cluster, least: u64) -> Result<u64> {
 }
 
 #[test]
-fn a_volume_moves_with_its_task_and_outlives_its_container() -> Result<()> {
-    with("volume", THREE, |cluster| {
+fn volume_survives_migration_and_restart() -> Result<()> {
+    with_cluster("volume", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&with_volume(&shell("kept", 1, COUNT), "/data"))?;
-        let before = cluster.running("kept-0")?;
-        let counted = counts_beyond(cluster, 20)?;
+        cluster.apply(&with_volume(&shell("kept", 1, COUNTER_SCRIPT), "/data"))?;
+        let before = cluster.wait_running("kept-0")?;
+        let counted = wait_for_count_above(cluster, 20)?;
         let target = cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
-        cluster.moved("kept-0", &target)?;
-        let counted = counts_beyond(cluster, counted)?;
+        cluster.migrate_and_wait("kept-0", &target)?;
+        let counted = wait_for_count_above(cluster, counted)?;
         // The exec command may die with the container before it reports success, so ignore the result.
         let _killed = cluster.ctl(&["exec", "kept-0", "--", "kill", "-TERM", "1"]);
-        wait::settled("the task to restart", PATIENT, || {
+        wait::until_ok("the task to restart", WAIT_TIMEOUT, || {
             let task = cluster.task("kept-0")?;
             ensure!(task.restarts == 1 && task.phase == "running", "{task:?}");
             Ok(())
@@ -52,24 +52,24 @@ fn a_volume_moves_with_its_task_and_outlives_its_container() -> Result<()> {
         let first = cluster.ctl(&["logs", "kept-0"])?;
         let first = first.lines().next().context("the log is empty")?.to_owned();
         ensure!(first != "count 1", "the count started over after the restart");
-        counts_beyond(cluster, counted)?;
+        wait_for_count_above(cluster, counted)?;
         cluster.audit()
     })
 }
 
 #[test]
-fn files_in_a_volume_go_over_while_they_are_written() -> Result<()> {
-    with("busy-volume", THREE, |cluster| {
+fn volume_migrates_under_write_load() -> Result<()> {
+    with_cluster("busy-volume", THREE_MACHINES, |cluster| {
         cluster.import_load()?;
         let policy = "{ mode: precopy, timeout: 40s, downtimeBudget: 300ms }";
         let manifest = load("load", 1, &["--mib=16", "--files=/data", "--everything"], 256, policy);
         cluster.apply(&with_volume(&manifest, "/data"))?;
-        let home = cluster.running("load-0")?.node;
+        let home = cluster.wait_running("load-0")?.node;
         let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
         let [away, watcher] = others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
-        let mut client = cluster.load("load-0", &watcher)?;
+        let mut client = cluster.load_client("load-0", &watcher)?;
         for target in [&away, &home] {
-            cluster.moved("load-0", target)?;
+            cluster.migrate_and_wait("load-0", target)?;
             client.check().with_context(|| format!("on {target}"))?;
         }
         cluster.audit()
@@ -77,19 +77,19 @@ fn files_in_a_volume_go_over_while_they_are_written() -> Result<()> {
 }
 
 /// Script that lists the files in its volume, then creates a file named after `$RUN`.
-const KEEP: &str = "echo \"found: $(ls /data | tr '\\n' ' ')\"; touch /data/$RUN; trap 'exit 0' TERM; \
+const MARKER_SCRIPT: &str = "echo \"found: $(ls /data | tr '\\n' ' ')\"; touch /data/$RUN; trap 'exit 0' TERM; \
     while true; do sleep 0.1; done";
 
 /// Returns a manifest whose task lists the marker files of earlier runs and adds one named `run`.
-fn keeps(run: &str, more: &str) -> String {
-    let manifest = with_volume(&shell("db", 1, KEEP), "/data");
+fn marker_manifest(run: &str, extra_fields: &str) -> String {
+    let manifest = with_volume(&shell("db", 1, MARKER_SCRIPT), "/data");
     let env = format!("        env: [{{ name: RUN, value: {run} }}]\n        volumes:");
-    hurried(&manifest.replace("        volumes:", &env)) + more
+    without_min_ready(&manifest.replace("        volumes:", &env)) + extra_fields
 }
 
 /// Waits until the current run reports exactly the marker files in `expected`.
-fn finds(cluster: &Cluster, expected: &str) -> Result<()> {
-    wait::settled(&format!("the task to find the files {expected:?}"), PATIENT, || {
+fn wait_for_markers(cluster: &Cluster, expected: &str) -> Result<()> {
+    wait::until_ok(&format!("the task to find the files {expected:?}"), WAIT_TIMEOUT, || {
         let log = cluster.ctl(&["logs", "db-0"])?;
         ensure!(log.trim() == format!("found: {expected}").trim(), "{log:?}");
         Ok(())
@@ -97,41 +97,41 @@ fn finds(cluster: &Cluster, expected: &str) -> Result<()> {
 }
 
 #[test]
-fn data_outlives_edits_restarts_scaling_and_the_workload() -> Result<()> {
-    with("volume-kept", THREE, |cluster| {
+fn data_survives_edits_restarts_scaling_and_workload_deletion() -> Result<()> {
+    with_cluster("volume-kept", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&keeps("one", ""))?;
-        finds(cluster, "")?;
-        cluster.apply(&keeps("two", ""))?;
-        finds(cluster, "one")?;
+        cluster.apply(&marker_manifest("one", ""))?;
+        wait_for_markers(cluster, "")?;
+        cluster.apply(&marker_manifest("two", ""))?;
+        wait_for_markers(cluster, "one")?;
         cluster.ctl(&["restart", "db", "--wait"])?;
-        finds(cluster, "one two")?;
+        wait_for_markers(cluster, "one two")?;
         cluster.ctl(&["scale", "db", "--replicas", "0", "--wait"])?;
         let listed = cluster.ctl(&["get", "volumes"])?;
         ensure!(listed.contains("db-0/data"), "{listed}");
-        cluster.apply(&keeps("three", ""))?;
-        finds(cluster, "one two")?;
+        cluster.apply(&marker_manifest("three", ""))?;
+        wait_for_markers(cluster, "one two")?;
         let refused = cluster.ctl_refused(&["delete", "volume", "db-0/data"], b"")?;
         ensure!(refused.contains("task db-0 uses volume db-0/data"), "{refused}");
         cluster.ctl(&["delete", "db", "--wait"])?;
-        cluster.apply(&keeps("four", ""))?;
-        finds(cluster, "one three two")?;
+        cluster.apply(&marker_manifest("four", ""))?;
+        wait_for_markers(cluster, "one three two")?;
         cluster.ctl(&["delete", "db", "--volumes", "--wait"])?;
-        cluster.apply(&keeps("five", ""))?;
-        finds(cluster, "")?;
+        cluster.apply(&marker_manifest("five", ""))?;
+        wait_for_markers(cluster, "")?;
         cluster.audit()
     })
 }
 
 #[test]
-fn a_task_waits_for_its_data_unless_it_is_told_not_to() -> Result<()> {
-    with("volume-cut-off", QUORUM, |cluster| {
+fn task_waits_for_lost_volume_by_default() -> Result<()> {
+    with_cluster("volume-cut-off", QUORUM, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&keeps("one", ""))?;
-        finds(cluster, "")?;
-        let home = cluster.running("db-0")?.node;
+        cluster.apply(&marker_manifest("one", ""))?;
+        wait_for_markers(cluster, "")?;
+        let home = cluster.wait_running("db-0")?.node;
         let is_lost = |cluster: &Cluster| {
-            wait::settled("the node to be lost", PATIENT, || {
+            wait::until_ok("the node to be lost", WAIT_TIMEOUT, || {
                 let nodes = cluster.ctl(&["get", "node", &home])?;
                 ensure!(nodes.contains("Lost"), "{nodes}");
                 Ok(())
@@ -141,71 +141,72 @@ fn a_task_waits_for_its_data_unless_it_is_told_not_to() -> Result<()> {
         is_lost(cluster)?;
         ensure!(cluster.task("db-0")?.node == home, "the task was rescheduled away from its volume");
         cluster.ctl(&["local", "join", &home])?;
-        cluster.running("db-0")?;
-        finds(cluster, "")?;
+        cluster.wait_running("db-0")?;
+        wait_for_markers(cluster, "")?;
 
-        let elsewhere = keeps("two", "  onNodeLoss: restart\n");
+        let elsewhere = marker_manifest("two", "  onNodeLoss: restart\n");
         cluster.apply(&elsewhere)?;
-        finds(cluster, "one")?;
+        wait_for_markers(cluster, "one")?;
         cluster.ctl(&["local", "cut", &home])?;
         is_lost(cluster)?;
-        wait::settled("the task to run on another node", PATIENT, || {
+        wait::until_ok("the task to run on another node", WAIT_TIMEOUT, || {
             let task = cluster.task("db-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
-        finds(cluster, "")?;
+        wait_for_markers(cluster, "")?;
         cluster.ctl(&["local", "join", &home])?;
         cluster.ctl(&["scale", "db", "--replicas", "0", "--wait"])?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
-        wait::settled("the node to be ready again", PATIENT, || {
+        wait::until_ok("the node to be ready again", WAIT_TIMEOUT, || {
             let nodes = cluster.ctl(&["get", "node", &home])?;
             ensure!(nodes.contains("Ready"), "{nodes}");
             Ok(())
         })?;
         cluster.ctl(&["scale", "db", "--replicas", "1", "--wait"])?;
-        finds(cluster, "one two")?;
+        wait_for_markers(cluster, "one two")?;
         cluster.audit()
     })
 }
 
 #[test]
-fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
-    with("volume-copied", QUORUM, |cluster| {
+fn task_fails_over_to_volume_replica() -> Result<()> {
+    with_cluster("volume-copied", QUORUM, |cluster| {
         cluster.import("busybox")?;
-        let manifest = with_volume(&shell("kept", 1, COUNT), "/data") + "  onNodeLoss: restart\n";
+        let manifest = with_volume(&shell("kept", 1, COUNTER_SCRIPT), "/data") + "  onNodeLoss: restart\n";
         let manifest =
             manifest.replace("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         cluster.apply(&manifest)?;
-        let home = cluster.running("kept-0")?.node;
-        counts_beyond(cluster, 20)?;
-        let copied =
-            || cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("no volume replica yet");
-        let first = wait::until("a volume replica", PATIENT, || Ok(copied().ok()))?;
-        let counted = counts_beyond(cluster, 0)?;
+        let home = cluster.wait_running("kept-0")?.node;
+        wait_for_count_above(cluster, 20)?;
+        let replicated_at = || {
+            cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("no volume replica yet")
+        };
+        let first = wait::until("a volume replica", WAIT_TIMEOUT, || Ok(replicated_at().ok()))?;
+        let counted = wait_for_count_above(cluster, 0)?;
         // Wait for two more snapshots, so that the replica's snapshot was taken after the task reached
         // `counted`.
-        wait::until("a newer snapshot", PATIENT, || Ok(copied().ok().filter(|at| *at != first)))?;
-        let first = copied()?;
-        wait::until("a newer snapshot", PATIENT, || Ok(copied().ok().filter(|at| *at != first)))?;
+        wait::until("a newer snapshot", WAIT_TIMEOUT, || Ok(replicated_at().ok().filter(|at| *at != first)))?;
+        let first = replicated_at()?;
+        wait::until("a newer snapshot", WAIT_TIMEOUT, || Ok(replicated_at().ok().filter(|at| *at != first)))?;
         // The node loses contact with the schedulers, but can still replicate to the replica's node.
-        cluster.cut_off(&home, true)?;
-        wait::settled("the task to run on another node", Duration::from_secs(60), || {
+        cluster.set_partitioned(&home, true)?;
+        wait::until_ok("the task to run on another node", Duration::from_secs(60), || {
             let task = cluster.task("kept-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
         // A task is reported as running before it prints its first line.
-        counts_beyond(cluster, 0)?;
+        wait_for_count_above(cluster, 0)?;
         let log = cluster.ctl(&["logs", "kept-0"])?;
-        let begins = log.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+        let count = log.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
         ensure!(
-            begins.is_some_and(|begins| begins > counted),
-            "the count had reached {counted}, but resumed at {begins:?}"
+            count.is_some_and(|count| count > counted),
+            "the count had reached {counted}, but resumed at {count:?}"
         );
         let events = cluster.ctl(&["get", "events"])?;
         ensure!(events.contains("TookOver"), "{events}");
-        cluster.cut_off(&home, false)?;
+        cluster.set_partitioned(&home, false)?;
         cluster.audit()
     })
 }
@@ -213,8 +214,8 @@ fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
 /// If the kernel doesn't let the agent grow a mounted file system, the task's status reports that, and the
 /// volume grows at the next restart.
 #[test]
-fn a_volume_grows_without_a_new_task() -> Result<()> {
-    with("growth", THREE, |cluster| {
+fn volume_grows_without_replacing_task() -> Result<()> {
+    with_cluster("growth", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let sized = |size: &str| {
             let volumes =
@@ -222,18 +223,22 @@ fn a_volume_grows_without_a_new_task() -> Result<()> {
             shell("db", 1, "trap 'exit 0' TERM; while true; do sleep 0.1; done").replace("image:", &volumes)
         };
         cluster.apply(&sized("64Mi"))?;
-        let before = cluster.running("db-0")?;
+        let before = cluster.wait_running("db-0")?;
         let mebibytes = || -> Result<u64> {
-            let said = cluster.ctl(&["exec", "db-0", "--", "sh", "-c", "df -m /data | tail -1"])?;
-            Ok(said.split_whitespace().nth(1).context("df")?.parse()?)
+            let output = cluster.ctl(&["exec", "db-0", "--", "sh", "-c", "df -m /data | tail -1"])?;
+            Ok(output.split_whitespace().nth(1).context("df")?.parse()?)
         };
         let small = mebibytes()?;
         cluster.apply(&sized("256Mi"))?;
-        let waits = wait::until("the volume to grow, or the status to report a pending resize", PATIENT, || {
-            let waits =
-                cluster.task("db-0")?.message.contains("becomes larger when the task is started anew");
-            Ok((waits || mebibytes()? > 3 * small).then_some(waits))
-        })?;
+        let waits = wait::until(
+            "the volume to grow, or the status to report a pending resize",
+            WAIT_TIMEOUT,
+            || {
+                let waits =
+                    cluster.task("db-0")?.message.contains("becomes larger when the task is started anew");
+                Ok((waits || mebibytes()? > 3 * small).then_some(waits))
+            },
+        )?;
         ensure!(cluster.task("db-0")?.epoch == before.epoch, "the task was replaced");
         if waits {
             cluster.ctl(&["restart", "db", "--wait"])?;
@@ -245,13 +250,13 @@ fn a_volume_grows_without_a_new_task() -> Result<()> {
 
 /// The task keeps writing while its volume is backed up. A later restore recovers a deleted file.
 #[test]
-fn a_backup_brings_back_what_was_deleted() -> Result<()> {
-    with("backup", THREE, |cluster| {
+fn backup_restores_deleted_file() -> Result<()> {
+    with_cluster("backup", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let script = "trap 'exit 0' TERM; while sleep 0.01; do echo $((n=n+1)) >> /data/count; done";
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 64Mi }]\n        image:";
         cluster.apply(&shell("db", 1, script).replace("image:", volumes))?;
-        cluster.running("db-0")?;
+        cluster.wait_running("db-0")?;
         let inside = |script: &str| cluster.ctl(&["exec", "db-0", "--", "sh", "-c", script]);
         inside("head -c 20000000 /dev/urandom > /data/blob; sha256sum /data/blob > /data/sum")?;
         let repo = cluster.dir().join("backups");
@@ -259,28 +264,37 @@ fn a_backup_brings_back_what_was_deleted() -> Result<()> {
             let mut command = cluster.command(&[&["volume"], arguments].concat())?;
             let command = command.arg("--repo").arg(&repo).env("RESTIC_PASSWORD", password);
             let done = command.env("XDG_CACHE_HOME", cluster.dir().join("cache")).output()?;
-            let said = [done.stdout, done.stderr].concat();
-            let said = String::from_utf8_lossy(&said).into_owned();
-            if done.status.success() { Ok(said) } else { anyhow::bail!(said) }
+            let output = [done.stdout, done.stderr].concat();
+            let output = String::from_utf8_lossy(&output).into_owned();
+            if done.status.success() { Ok(output) } else { anyhow::bail!(output) }
         };
-        let refused = restic("secret", &["backup", "db-0/data"]).expect_err("a backup without a repository must fail").to_string();
+        let refused = restic("secret", &["backup", "db-0/data"])
+            .expect_err("a backup without a repository must fail")
+            .to_string();
         ensure!(refused.contains("`--init` makes one"), "{refused}");
         restic("secret", &["backup", "db-0/data", "--init"])?;
         let size = || {
             Ok::<_, anyhow::Error>(std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout)
         };
-        let first: u64 = String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
+        let first: u64 =
+            String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
         restic("secret", &["backup", "--all", "--keep", "2"])?;
-        let second: u64 = String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
-        ensure!(second < first + first / 2, "the second backup wasn't deduplicated: the repository grew from {first} KiB to {second} KiB");
-        let refused = restic("guessed", &["restore", "db-0/data"]).expect_err("a wrong password must be rejected").to_string();
+        let second: u64 =
+            String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
+        ensure!(
+            second < first + first / 2,
+            "the second backup wasn't deduplicated: the repository grew from {first} KiB to {second} KiB"
+        );
+        let refused = restic("guessed", &["restore", "db-0/data"])
+            .expect_err("a wrong password must be rejected")
+            .to_string();
         ensure!(refused.contains("wrong password"), "{refused}");
 
         inside("rm /data/blob")?;
         let restored = restic("secret", &["restore", "db-0/data"])?;
         ensure!(restored.contains("volume/db-0/data.1 created"), "{restored}");
         cluster.ctl(&["scale", "--no-wait", "db", "--replicas", "0"])?;
-        wait::settled("the volume to be unused", PATIENT, || {
+        wait::until_ok("the volume to be unused", WAIT_TIMEOUT, || {
             cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"]).map(drop)
         })?;
         cluster.ctl(&["scale", "db", "--replicas", "1", "--wait", "--timeout", "30s"])?;
@@ -293,7 +307,7 @@ fn a_backup_brings_back_what_was_deleted() -> Result<()> {
 }
 
 /// Returns a manifest whose container keeps a file in the host path `path` open and appends to it.
-fn appends(name: &str, path: &str) -> String {
+fn host_path_manifest(name: &str, path: &str) -> String {
     let script = "exec >>/shared/numbers; n=0; while true; do n=$((n+1)); echo $n; sleep 0.05; done";
     let uses = format!("        hostPaths: [{{ path: {path}, mountPath: /shared }}]\n        resources:");
     shell(name, 1, script).replace("        resources:", &uses)
@@ -302,8 +316,8 @@ fn appends(name: &str, path: &str) -> String {
 /// Tasks can use only host paths that their node allows. A task with a host path can migrate only if that
 /// path is shared between the nodes.
 #[test]
-fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
-    with("host-paths", THREE, |cluster| {
+fn only_shared_host_paths_migrate() -> Result<()> {
+    with_cluster("host-paths", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let [shared, own] = ["shared", "own"].map(|name| cluster.dir().join(name));
         for dir in [&shared, &own] {
@@ -320,33 +334,33 @@ fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
                 &format!("shared_paths = [{shared:?}]\nhost_paths = [{own:?}, {link:?}]\n"),
             )?;
         }
-        cluster.apply(&appends("other", "/etc"))?;
+        cluster.apply(&host_path_manifest("other", "/etc"))?;
         let tasks = cluster.ctl(&["get", "tasks", "-o", "wide"])?;
         ensure!(tasks.contains("3 not offering /etc"), "{tasks}");
         cluster.ctl(&["delete", "workload", "other", "--wait"])?;
 
         // A host path that is a symlink is rejected, because a container could have planted it.
-        cluster.apply(&appends("linked", &link.display().to_string()))?;
-        wait::settled("the symlink to be rejected", PATIENT, || {
+        cluster.apply(&host_path_manifest("linked", &link.display().to_string()))?;
+        wait::until_ok("the symlink to be rejected", WAIT_TIMEOUT, || {
             let message = cluster.task("linked-0")?.message;
             ensure!(message.contains("symbolic link"), "{message}");
             Ok(())
         })?;
         cluster.ctl(&["delete", "workload", "linked", "--wait"])?;
 
-        cluster.apply(&appends("stays", &own.display().to_string()))?;
-        cluster.apply(&appends("moves", &shared.display().to_string()))?;
+        cluster.apply(&host_path_manifest("stays", &own.display().to_string()))?;
+        cluster.apply(&host_path_manifest("moves", &shared.display().to_string()))?;
         let target = |task: &str| -> Result<String> {
-            let home = cluster.running(task)?.node;
+            let home = cluster.wait_running(task)?.node;
             nodes[..2].iter().find(|node| **node != home).cloned().context("no second node")
         };
         let refused = cluster.ctl_refused(&["migrate", "stays-0", "--to", &target("stays-0")?], &[])?;
         ensure!(refused.contains("isn't the same on both nodes"), "{refused}");
-        cluster.moved("moves-0", &target("moves-0")?)?;
+        cluster.migrate_and_wait("moves-0", &target("moves-0")?)?;
         let count =
             || -> Result<usize> { Ok(std::fs::read_to_string(shared.join("numbers"))?.lines().count()) };
         let before = count()?;
-        wait::until("more numbers", PATIENT, || Ok(Some(count()?).filter(|now| *now > before + 20)))?;
+        wait::until("more numbers", WAIT_TIMEOUT, || Ok(Some(count()?).filter(|now| *now > before + 20)))?;
         let text = std::fs::read_to_string(shared.join("numbers"))?;
         let numbers: Vec<usize> = text.lines().map(str::parse).collect::<Result<_, _>>()?;
         ensure!(numbers.iter().copied().eq(1..=numbers.len()), "{numbers:?}");
@@ -357,8 +371,8 @@ fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
 /// A read-only mount doesn't protect pipes or sockets, so a container gets only the permissions for "other"
 /// on a read-only host path, wherever it is mounted.
 #[test]
-fn a_read_only_directory_gives_only_what_everybody_may_read() -> Result<()> {
-    with("read-only-path", THREE, |cluster| {
+fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
+    with_cluster("read-only-path", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let dir = cluster.dir().join("offered");
         std::fs::create_dir(&dir)?;
@@ -376,8 +390,8 @@ fn a_read_only_directory_gives_only_what_everybody_may_read() -> Result<()> {
             dir.display()
         );
         cluster.apply(&shell("reader", 1, script).replace("        resources:", &uses))?;
-        cluster.running("reader-0")?;
-        wait::settled("the task to read the host path", PATIENT, || {
+        cluster.wait_running("reader-0")?;
+        wait::until_ok("the task to read the host path", WAIT_TIMEOUT, || {
             let log = cluster.ctl(&["logs", "reader-0"])?;
             ensure!(log.starts_with("hosts\n"), "{log}");
             Ok(())

@@ -1,10 +1,10 @@
 //! Redis, PostgreSQL, MariaDB and SQLite lose no acknowledged write during migrations.
 
 use anyhow::{Result, ensure};
+use dray_e2e::app_fixture::{AppFixture, AppSpec, DEFAULT_APP, with_app};
 use dray_e2e::postgres;
-use dray_e2e::stage::{PLAIN, Program, Stage, perform};
 
-const REDIS: Program<'_> = Program {
+const REDIS: AppSpec<'_> = AppSpec {
     name: "redis",
     image: "redis",
     command: &[],
@@ -19,12 +19,12 @@ const REDIS: Program<'_> = Program {
     ],
     memory: "512Mi",
     client: "redis",
-    ..PLAIN
+    ..DEFAULT_APP
 };
 
 /// Returns a script that increments a counter with redis-benchmark until `/tmp/stop` exists, then prints the
 /// number of acknowledged increments.
-fn increments(ip: impl std::fmt::Display, connections: u32, each: u32) -> String {
+fn increment_script(ip: impl std::fmt::Display, connections: u32, each: u32) -> String {
     format!(
         "n=0; while [ ! -e /tmp/stop ]; do
             redis-benchmark -h {ip} -c {connections} -n {each} -q INCR load >/tmp/out 2>&1 || {{ cat /tmp/out; exit 1; }}
@@ -36,7 +36,7 @@ fn increments(ip: impl std::fmt::Display, connections: u32, each: u32) -> String
 
 /// Checks that the counter equals the acknowledged increments, and that the append-only file matches the data
 /// in memory.
-fn is_exact(stage: &Stage<'_>, acknowledged: &str) -> Result<()> {
+fn check_redis_data(stage: &AppFixture<'_>, acknowledged: &str) -> Result<()> {
     let cli = format!("redis-cli -h {}", stage.ip()?);
     let counted = stage.run(&format!("{cli} GET load"))?;
     ensure!(counted.trim() == acknowledged.trim(), "{counted} counted, {acknowledged} acknowledged");
@@ -47,27 +47,27 @@ fn is_exact(stage: &Stage<'_>, acknowledged: &str) -> Result<()> {
 }
 
 #[test]
-fn redis_with_an_append_only_file() -> Result<()> {
-    perform(REDIS, |stage| {
+fn redis_with_append_only_file() -> Result<()> {
+    with_app(REDIS, |stage| {
         let ip = stage.ip()?;
-        stage.answers(&format!("redis-cli -h {ip} PING"))?;
+        stage.run_until_ok(&format!("redis-cli -h {ip} PING"))?;
         stage.run(&format!("redis-benchmark -h {ip} -q -t set -n 60000 -r 1000000 -d 1000 -P 16"))?;
-        let acknowledged = stage.moved_under(&increments(ip, 50, 50_000))?;
-        is_exact(stage, &acknowledged)
+        let acknowledged = stage.migrate_under_load(&increment_script(ip, 50, 50_000))?;
+        check_redis_data(stage, &acknowledged)
     })
 }
 
 #[test]
-fn a_program_with_a_thousand_open_connections() -> Result<()> {
-    perform(Program { name: "connections", ..REDIS }, |stage| {
+fn redis_with_1000_connections() -> Result<()> {
+    with_app(AppSpec { name: "connections", ..REDIS }, |stage| {
         let ip = stage.ip()?;
-        stage.answers(&format!("redis-cli -h {ip} PING"))?;
-        let acknowledged = stage.moved_under(&increments(ip, 1000, 200_000))?;
-        is_exact(stage, &acknowledged)
+        stage.run_until_ok(&format!("redis-cli -h {ip} PING"))?;
+        let acknowledged = stage.migrate_under_load(&increment_script(ip, 1000, 200_000))?;
+        check_redis_data(stage, &acknowledged)
     })
 }
 
-const POSTGRES: Program<'_> = Program {
+const POSTGRES: AppSpec<'_> = AppSpec {
     name: "postgres",
     image: "postgres",
     command: &[],
@@ -80,38 +80,38 @@ const POSTGRES: Program<'_> = Program {
 
 #[test]
 fn postgresql_with_500_mb() -> Result<()> {
-    perform(POSTGRES, |stage| {
-        postgres::fill(stage, 34)?;
-        let printed = stage.moved_under(&postgres::work(stage)?)?;
-        let books = postgres::books(stage)?;
-        let tally = postgres::tally(stage, &printed, books)?;
+    with_app(POSTGRES, |stage| {
+        postgres::init_pgbench(stage, 34)?;
+        let printed = stage.migrate_under_load(&postgres::pgbench_script(stage)?)?;
+        let books = postgres::query_totals(stage)?;
+        let tally = postgres::pgbench_stats(stage, &printed, books)?;
         println!(
             "{} transactions, the longest took {} ms",
             tally.requests,
-            tally.longest_stall_us(0, u64::MAX) / 1000
+            tally.max_latency_us(0, u64::MAX) / 1000
         );
-        postgres::judge(&tally, books)?;
+        postgres::verify_consistency(&tally, books)?;
         ensure!(books.bytes > 500 << 20, "{books:?}");
         postgres::check_files(stage)
     })
 }
 
-const MARIADB: Program<'_> = Program {
+const MARIADB: AppSpec<'_> = AppSpec {
     name: "mariadb",
     image: "mariadb",
     args: &["--innodb-buffer-pool-size=128M"],
     client: "mariadb",
     budget: "",
     volume: "/data",
-    ..PLAIN
+    ..DEFAULT_APP
 };
 
 /// In a table of 1,000-byte rows, each client repeatedly updates one row, and inserts a row into a log table.
 #[test]
 fn mariadb_with_eight_clients() -> Result<()> {
-    perform(MARIADB, |stage| {
+    with_app(MARIADB, |stage| {
         let sql = format!("mariadb -h {} -u root -N", stage.ip()?);
-        stage.answers(&format!("{sql} -e 'SELECT 1'"))?;
+        stage.run_until_ok(&format!("{sql} -e 'SELECT 1'"))?;
         stage.run(&format!(
             "{sql} -e \"CREATE DATABASE shop; USE shop; CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, text TEXT);
             CREATE TABLE stock (id INT PRIMARY KEY, sold INT, text TEXT);
@@ -120,14 +120,14 @@ fn mariadb_with_eight_clients() -> Result<()> {
         let queries = "SET @id = FLOOR(1 + RAND() * 200000); UPDATE stock SET sold = sold + 1 WHERE id = @id; INSERT INTO log (text) VALUES ('sold')";
         let slap =
             format!("mariadb-slap -h {} -u root --create-schema=shop --no-drop --delimiter=';'", stage.ip()?);
-        let said = stage.moved_under(&format!(
+        let acknowledged = stage.migrate_under_load(&format!(
             "n=0; while [ ! -e /tmp/stop ]; do
                 {slap} --concurrency=8 --number-of-queries=2400 --query=\"{queries}\" >/tmp/out 2>&1 || {{ cat /tmp/out; exit 1; }}
                 n=$((n + 800))
             done; echo $n"
         ))?;
         let rows = stage.run(&format!("{sql} -e 'SELECT COUNT(*) FROM shop.log'"))?;
-        ensure!(rows.trim() == said.trim(), "{rows} rows, {said} acknowledged");
+        ensure!(rows.trim() == acknowledged.trim(), "{rows} rows, {acknowledged} acknowledged");
         let checked = stage.run(&format!("mariadb-check -h {} -u root --extended shop", stage.ip()?))?;
         ensure!(
             checked.lines().count() == 2 && checked.lines().all(|line| line.ends_with("OK")),
@@ -147,22 +147,22 @@ fn sqlite_with_four_writers_in_wal_mode() -> Result<()> {
 /// In its default journal mode SQLite checks the database file's inode number, and stops writing if the
 /// number changes.
 #[test]
-fn sqlite_with_four_writers_in_its_default_mode() -> Result<()> {
+fn sqlite_with_four_writers_in_default_mode() -> Result<()> {
     sqlite("delete")
 }
 
 fn sqlite(mode: &str) -> Result<()> {
-    let program = Program {
+    let program = AppSpec {
         name: "sqlite",
         image: "python",
         command: &["/usr/bin/python3", "-c", include_str!("served/rows.py"), mode],
         client: "busybox",
         budget: "",
         volume: "/data",
-        ..PLAIN
+        ..DEFAULT_APP
     };
-    perform(program, |stage| {
-        stage.moved_under("while [ ! -e /tmp/stop ]; do sleep 0.2; done")?;
+    with_app(program, |stage| {
+        stage.migrate_under_load("while [ ! -e /tmp/stop ]; do sleep 0.2; done")?;
         let verdict = stage.run(&format!("nc {} 8080 </dev/null", stage.ip()?))?;
         println!("{verdict}");
         ensure!(verdict.trim().ends_with("wrong 0 failed 0 integrity ok"), "{verdict}");

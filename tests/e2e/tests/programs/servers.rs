@@ -1,7 +1,7 @@
 //! Servers that keep connections open: nginx, Java, Node.js and CPython.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::stage::{PLAIN, Program, perform};
+use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
 /// Returns a script that runs wrk until `/tmp/stop` exists, then interrupts it and prints its report.
 fn wrk(connections: u32, url: &str) -> String {
@@ -12,15 +12,15 @@ fn wrk(connections: u32, url: &str) -> String {
 }
 
 /// Returns the number of completed requests in wrk's report. Fails on socket errors or non-2xx responses.
-fn answered(said: &str) -> Result<u64> {
-    ensure!(!said.contains("Socket errors") && !said.contains("Non-2xx"), "{said}");
-    let line = said.lines().find(|line| line.contains(" requests in "));
+fn completed_requests(report: &str) -> Result<u64> {
+    ensure!(!report.contains("Socket errors") && !report.contains("Non-2xx"), "{report}");
+    let line = report.lines().find(|line| line.contains(" requests in "));
     let count = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
-    count.with_context(|| format!("wrk: {said}"))
+    count.with_context(|| format!("wrk: {report}"))
 }
 
 /// Parses the number that follows `word` in `text`.
-fn figure(text: &str, word: &str) -> Result<u64> {
+fn number_after(text: &str, word: &str) -> Result<u64> {
     let found = text
         .split_once(&format!("{word} "))
         .and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
@@ -29,9 +29,12 @@ fn figure(text: &str, word: &str) -> Result<u64> {
 
 /// Checks that the server counted every request that wrk completed, plus at most one per connection and two
 /// extra.
-fn same_count(said: &str, served: u64, connections: u64) -> Result<()> {
-    let answered = answered(said)?;
-    println!("{answered} responses; {}", said.lines().filter(|line| line.contains("99%")).collect::<String>());
+fn check_request_counts(report: &str, served: u64, connections: u64) -> Result<()> {
+    let answered = completed_requests(report)?;
+    println!(
+        "{answered} responses; {}",
+        report.lines().filter(|line| line.contains("99%")).collect::<String>()
+    );
     ensure!(
         (answered..=answered + connections + 2).contains(&served),
         "the server counted {served} requests, but wrk completed {answered}"
@@ -39,33 +42,33 @@ fn same_count(said: &str, served: u64, connections: u64) -> Result<()> {
     Ok(())
 }
 
-const NGINX: Program<'_> = Program {
+const NGINX: AppSpec<'_> = AppSpec {
     name: "nginx",
     image: "nginx",
     command: &[],
     args: &[],
     memory: "128Mi",
     client: "nginx",
-    ..PLAIN
+    ..DEFAULT_APP
 };
 
 #[test]
 fn nginx_with_keep_alive() -> Result<()> {
-    perform(NGINX, |stage| {
+    with_app(NGINX, |stage| {
         let url = format!("http://{}:80", stage.ip()?);
-        stage.answers(&format!("wget -q -O /dev/null {url}/"))?;
-        let said = stage.moved_under(&wrk(100, &format!("{url}/large.txt")))?;
+        stage.run_until_ok(&format!("wget -q -O /dev/null {url}/"))?;
+        let report = stage.migrate_under_load(&wrk(100, &format!("{url}/large.txt")))?;
         let status = stage.run(&format!("wget -q -O - {url}/status"))?;
         // nginx's status page has the line `server accepts handled requests`, followed by the numbers.
         let numbers: Vec<u64> = status.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         let [_, accepted, handled, requests, ..] = numbers[..] else { anyhow::bail!("{status}") };
         // Expect wrk's 100 connections, its one probe of the address, and one per wget.
         ensure!(accepted == handled && accepted <= 103, "clients had to reconnect: {status}");
-        same_count(&said, requests, 100)
+        check_request_counts(&report, requests, 100)
     })
 }
 
-const JAVA: Program<'_> = Program {
+const JAVA: AppSpec<'_> = AppSpec {
     name: "java",
     image: "openjdk",
     command: &["/bin/sh", "-c"],
@@ -75,64 +78,64 @@ const JAVA: Program<'_> = Program {
     ],
     memory: "1600Mi",
     client: "nginx",
-    ..PLAIN
+    ..DEFAULT_APP
 };
 
 #[test]
-fn a_java_server_with_a_heap_of_1_gib() -> Result<()> {
-    perform(JAVA, |stage| {
+fn java_with_1_gib_heap() -> Result<()> {
+    with_app(JAVA, |stage| {
         let url = format!("http://{}:8080", stage.ip()?);
-        stage.answers(&format!("wget -q -O /dev/null {url}/check"))?;
-        let said = stage.moved_under(&wrk(50, &format!("{url}/")))?;
+        stage.run_until_ok(&format!("wget -q -O /dev/null {url}/check"))?;
+        let report = stage.migrate_under_load(&wrk(50, &format!("{url}/")))?;
         let status = stage.run(&format!("wget -q -O - {url}/check"))?;
-        ensure!(figure(&status, "wrong")? == 0, "{status}");
-        same_count(&said, figure(&status, "requests")?, 50)
+        ensure!(number_after(&status, "wrong")? == 0, "{status}");
+        check_request_counts(&report, number_after(&status, "requests")?, 50)
     })
 }
 
-const NODE: Program<'_> = Program {
+const NODE: AppSpec<'_> = AppSpec {
     name: "nodejs",
     image: "nodejs",
     command: &["/usr/bin/node", "-e"],
     args: &[include_str!("served/echo.js")],
     memory: "256Mi",
     client: "nodejs",
-    ..PLAIN
+    ..DEFAULT_APP
 };
 
 #[test]
-fn a_node_server_with_websockets() -> Result<()> {
-    perform(NODE, |stage| {
+fn nodejs_with_websockets() -> Result<()> {
+    with_app(NODE, |stage| {
         let ip = stage.ip()?;
-        stage.answers(&format!("nc {ip} 8080 </dev/null"))?;
+        stage.run_until_ok(&format!("nc {ip} 8080 </dev/null"))?;
         let talk = include_str!("served/talk.js").replace('\'', "\"");
-        let said = stage.moved_under(&format!("node -e '{talk}' {ip}"))?;
-        println!("{said}");
-        ensure!(said.starts_with("200 open") && said.contains(" 0 errors"), "{said}");
+        let report = stage.migrate_under_load(&format!("node -e '{talk}' {ip}"))?;
+        println!("{report}");
+        ensure!(report.starts_with("200 open") && report.contains(" 0 errors"), "{report}");
         Ok(())
     })
 }
 
-const PYTHON: Program<'_> = Program {
+const PYTHON: AppSpec<'_> = AppSpec {
     name: "python",
     image: "python",
     command: &["/usr/bin/python3", "-c"],
     args: &[include_str!("served/threads.py")],
     memory: "256Mi",
     client: "nginx",
-    ..PLAIN
+    ..DEFAULT_APP
 };
 
 #[test]
-fn a_cpython_program_with_200_threads() -> Result<()> {
-    perform(PYTHON, |stage| {
+fn cpython_with_200_threads() -> Result<()> {
+    with_app(PYTHON, |stage| {
         let url = format!("http://{}:8080/", stage.ip()?);
-        stage.answers(&format!("wget -q -O /dev/null {url}"))?;
-        let before = figure(&stage.run(&format!("wget -q -O - {url}"))?, "requests")?;
-        let said = stage.moved_under(&wrk(16, &url))?;
+        stage.run_until_ok(&format!("wget -q -O /dev/null {url}"))?;
+        let before = number_after(&stage.run(&format!("wget -q -O - {url}"))?, "requests")?;
+        let report = stage.migrate_under_load(&wrk(16, &url))?;
         let status = stage.run(&format!("wget -q -O - {url}"))?;
         ensure!(status.starts_with("threads 200 ") && status.trim().ends_with("wrong 0"), "{status}");
-        ensure!(figure(&status, "spread")? <= 1, "{status}");
-        same_count(&said, figure(&status, "requests")? - before, 16)
+        ensure!(number_after(&status, "spread")? <= 1, "{status}");
+        check_request_counts(&report, number_after(&status, "requests")? - before, 16)
     })
 }

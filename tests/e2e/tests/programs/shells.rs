@@ -1,7 +1,7 @@
 //! Migration of shell scripts that consist of many small processes.
 
 use anyhow::{Result, ensure};
-use dray_e2e::stage::{PLAIN, Program, perform};
+use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
 /// Script that passes numbers through four processes and three full pipes. The last process verifies the
 /// sequence.
@@ -48,18 +48,18 @@ loop 2
 "#;
 
 /// Describes a self-checking busybox script that serves no client.
-fn alone<'a>(name: &'a str, command: &'a [&'a str]) -> Program<'a> {
-    Program { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..PLAIN }
+fn standalone<'a>(name: &'a str, command: &'a [&'a str]) -> AppSpec<'a> {
+    AppSpec { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..DEFAULT_APP }
 }
 
-const WAIT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
+const IDLE_CLIENT_SCRIPT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
 
 #[test]
-fn a_shell_pipeline() -> Result<()> {
-    perform(alone("pipeline", &["/bin/sh", "-c", PIPELINE]), |stage| {
-        stage.goes_on()?;
-        stage.moved_under(WAIT)?;
-        let line = stage.goes_on()?;
+fn shell_pipeline() -> Result<()> {
+    with_app(standalone("pipeline", &["/bin/sh", "-c", PIPELINE]), |stage| {
+        stage.wait_for_progress()?;
+        stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;
+        let line = stage.wait_for_progress()?;
         ensure!(line.ends_with("bad 0"), "{line}");
         Ok(())
     })
@@ -67,12 +67,13 @@ fn a_shell_pipeline() -> Result<()> {
 
 #[test]
 fn writers_that_saturate_a_volume() -> Result<()> {
-    let program = Program { volume: "/data", budget: "1s", ..alone("writers", &["/bin/sh", "-c", WRITERS]) };
-    perform(program, |stage| {
-        stage.goes_on()?;
-        stage.moved_under(WAIT)?;
+    let program =
+        AppSpec { volume: "/data", budget: "1s", ..standalone("writers", &["/bin/sh", "-c", WRITERS]) };
+    with_app(program, |stage| {
+        stage.wait_for_progress()?;
+        stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;
         for _line in 0..8 {
-            let line = stage.goes_on()?;
+            let line = stage.wait_for_progress()?;
             ensure!(line.ends_with("bad 0"), "{line}");
         }
         Ok(())
@@ -80,12 +81,12 @@ fn writers_that_saturate_a_volume() -> Result<()> {
 }
 
 #[test]
-fn a_program_that_forks_and_exits_all_the_time() -> Result<()> {
-    perform(alone("forks", &["/bin/sh", "-c", FORKS]), |stage| {
-        stage.goes_on()?;
-        stage.moved_under(WAIT)?;
+fn constant_fork_and_exit() -> Result<()> {
+    with_app(standalone("forks", &["/bin/sh", "-c", FORKS]), |stage| {
+        stage.wait_for_progress()?;
+        stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;
         for _line in 0..8 {
-            let line = stage.goes_on()?;
+            let line = stage.wait_for_progress()?;
             ensure!(line.ends_with("bad 0"), "{line}");
         }
         Ok(())

@@ -6,9 +6,9 @@
 
 use anyhow::{Context, Result};
 use dray_model::balancer::BalancerMode;
-use dray_model::placement::Counted;
-use dray_sim::load::{Day, Model, NumpyRng, Replay, index_of};
-use scheduler_core::balance::{Trigger, balance};
+use dray_model::placement::CountedResources;
+use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, Replay, index_of};
+use scheduler_core::balance::{RebalanceTrigger, balance};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -49,7 +49,9 @@ fn usage(dir: &Path) -> Result<()> {
             let mut sum = [0.0; 7];
             for file in &files {
                 let day = read_day(file, kind, peak).with_context(|| file.display().to_string())?;
-                sum.iter_mut().zip(figures(&day, &day.replay(mode))).for_each(|(sum, figure)| *sum += figure);
+                sum.iter_mut()
+                    .zip(replay_stats(&day, &day.replay(mode)))
+                    .for_each(|(sum, figure)| *sum += figure);
             }
             let [unserved, wanted, migrations, tasks, returns, in_use, nodes] = sum;
             let (unserved, rate) = (100.0 * unserved / wanted, migrations / tasks);
@@ -62,7 +64,7 @@ fn usage(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn figures(day: &Day, replay: &Replay) -> [f64; 7] {
+fn replay_stats(day: &DayTrace, replay: &Replay) -> [f64; 7] {
     let steps = &replay.steps[WARM_UP_STEPS..];
     let wanted = || steps.iter().flat_map(|(wanted, _)| wanted).map(|cores| f64::from(*cores));
     let mut last = BTreeMap::new();
@@ -74,7 +76,7 @@ fn figures(day: &Day, replay: &Replay) -> [f64; 7] {
         wanted().map(|cores| (cores - day.cores as f64).max(0.0)).sum(),
         wanted().sum(),
         replay.migrations.len() as f64,
-        day.wants.len() as f64,
+        day.demand.len() as f64,
         returns.count() as f64,
         steps.iter().map(|(_, in_use)| *in_use as f64).sum(),
         (steps.len() * day.nodes) as f64,
@@ -88,7 +90,7 @@ fn rows(text: &str) -> Vec<Vec<&str>> {
 /// Loads a one-day trace, with enough identical nodes that peak demand is at most the fraction `peak` of
 /// total capacity. The initial placement spreads requests evenly.
 #[expect(clippy::cast_possible_truncation, reason = "sizes and counts are far from the limits")]
-fn read_day(file: &Path, kind: &str, peak: f64) -> Result<Day> {
+fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
     let mut text = String::new();
     flate2::read::GzDecoder::new(std::fs::File::open(file)?).read_to_string(&mut text)?;
     // Rows per task; cores and GiB per unit; cores per node.
@@ -97,7 +99,7 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<Day> {
         "google" => (2, 0.004, 0.008, 8),
         _ => (2, 1.0 / 2600.0, 1.0 / 1024.0, 16),
     };
-    let (mut wants, mut requests) = (Vec::new(), Vec::new());
+    let (mut demand, mut requests) = (Vec::new(), Vec::new());
     for task in rows(&text).chunks(lines) {
         let series = |row: &[&str]| {
             row[row.len() - STEPS..].iter().map(|cell| cell.parse()).collect::<Result<Vec<f64>, _>>()
@@ -106,19 +108,20 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<Day> {
         let gib = |sample: f64| if lines == 1 { 1.0 } else { sample * per_memory };
         let step =
             |(cpu, memory): (f64, f64)| ((cpu * per_cpu) as f32, (gib(memory) * f64::from(1 << 30)) as u64);
-        wants.push(cpu.into_iter().zip(memory).map(step).collect::<Vec<_>>());
+        demand.push(cpu.into_iter().zip(memory).map(step).collect::<Vec<_>>());
         requests.push(if kind == "bitbrains" { task[0][2].parse::<f64>()? / 2600.0 } else { 1.0 });
     }
     let highest =
-        (0..STEPS).map(|step| wants.iter().map(|task| f64::from(task[step].0)).sum()).fold(0.0, f64::max);
+        (0..STEPS).map(|step| demand.iter().map(|task| f64::from(task[step].0)).sum()).fold(0.0, f64::max);
     let nodes = (highest / peak / cores as f64).ceil() as usize;
-    let (mut start, mut taken) = (vec![0; wants.len()], vec![0.0_f64; nodes]);
-    for task in NumpyRng::default().permutation(wants.len()) {
-        start[task] =
-            (0..nodes).min_by(|one, other| taken[*one].total_cmp(&taken[*other])).context("no node to place the task on")?;
+    let (mut start, mut taken) = (vec![0; demand.len()], vec![0.0_f64; nodes]);
+    for task in NumpyRng::default().permutation(demand.len()) {
+        start[task] = (0..nodes)
+            .min_by(|one, other| taken[*one].total_cmp(&taken[*other]))
+            .context("no node to place the task on")?;
         taken[start[task]] += requests[task];
     }
-    Ok(Day { wants, start, nodes, cores })
+    Ok(DayTrace { demand, start, nodes, cores })
 }
 
 /// Resource amounts: CPU in millicores, memory in MiB, and GPU in thousandths.
@@ -177,7 +180,7 @@ fn fit(mut free: Vec<Size>, tasks: &[Size], waste: fn(Size) -> u64) -> usize {
 /// Places tasks with Dray's planner. Returns how many fit without migrations, how many fit with migrations,
 /// and the number of migrations.
 fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
-    let (mut model, mut first, mut migrations) = (Model::default(), None, 0);
+    let (mut model, mut first, mut migrations) = (ClusterModel::default(), None, 0);
     nodes.iter().for_each(|[cpu, mib, gpu]| model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into()));
     for (index, [cpu, mib, gpu]) in tasks.iter().enumerate() {
         let requests = json!({"cpu": format!("{cpu}m"), "memory": (*mib > 0).then(|| format!("{mib}Mi"))});
@@ -201,8 +204,8 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
 fn scale() -> Result<()> {
     const NODES: usize = 5_000;
     for replicas in [100, 5_000] {
-        let mut model = Model::default();
-        (0..NODES).for_each(|_| model.add_node(16_000, 64 << 30, Counted::new()));
+        let mut model = ClusterModel::default();
+        (0..NODES).for_each(|_| model.add_node(16_000, 64 << 30, CountedResources::new()));
         for index in 0..50_000 / replicas {
             let name =
                 model.add_workload(index, u32::try_from(replicas)?, &json!({"cpu": "100m"}), json!({}))?;
@@ -215,11 +218,12 @@ fn scale() -> Result<()> {
         };
         model.run_for(300_000, |task| (if is_hot(task) { 1.7 } else { 0.6 }, 1 << 30));
         let round = |_| {
-            let began = Instant::now();
+            let started = Instant::now();
             let loads = model.loads();
-            let summed = began.elapsed();
-            let planned = balance(&model.state, &loads, model.now_ms, Trigger::Automatic).migrations.len();
-            (began.elapsed(), summed, planned)
+            let summed = started.elapsed();
+            let planned =
+                balance(&model.state, &loads, model.now_ms, RebalanceTrigger::Automatic).migrations.len();
+            (started.elapsed(), summed, planned)
         };
         let mut rounds = [(); 9].map(round);
         rounds.sort();

@@ -1,22 +1,22 @@
 //! Volumes on a simulated node's disk. They survive agent restarts and reboots.
 
-use super::{FromNode, Node, Peer, name, number_of_address};
+use super::{FromNode, Node, PeerMessage, name, number_of_address};
 use crate::fabric::Fabric;
 use dray_model::VolumeDir;
-use dray_model::assignment::{CopyReport, ReplicationOutcome, TaskAssignment, VolumeDuty};
+use dray_model::assignment::{ReplicaReport, ReplicationOutcome, TaskAssignment, VolumeAction};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The simulated contents of a volume: the number of times a container has started with it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Written(pub u64);
+pub struct VolumeContents(pub u64);
 
 /// One volume's part of a consistency group snapshot.
 #[derive(Debug, Clone)]
 pub struct SnapshotPart {
     replica: VolumeDir,
-    written: Written,
+    written: VolumeContents,
     idle_generation: Option<u64>,
 }
 
@@ -39,22 +39,22 @@ impl Node {
     }
 
     /// Returns the volume contents of an instance that is migrating away.
-    pub(super) fn written(&self, id: &InstanceId) -> Option<Written> {
+    pub(super) fn volume_contents(&self, id: &InstanceId) -> Option<VolumeContents> {
         let assigned = self.assigned(id).and_then(|task| task.volumes.first());
         assigned.and_then(|volume| self.volumes.get(&volume.dir)).copied()
     }
 
     /// Stores the volume contents of an instance that is migrating in.
-    pub(super) fn bring(&mut self, id: &InstanceId, written: Option<Written>) {
+    pub(super) fn store_volumes(&mut self, id: &InstanceId, written: Option<VolumeContents>) {
         let mut incoming =
-            self.page.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
+            self.assignment.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
         let dirs = incoming.next().into_iter().flat_map(|m| &m.task.volumes).map(|volume| volume.dir.clone());
         self.volumes.extend(dirs.filter_map(|dir| Some((dir, written?))));
     }
 
     /// Removes the volumes that the assignment discards, unless a local container may still use them.
     pub(super) fn discard_volumes(&mut self, fabric: &mut Fabric) {
-        for dir in self.given_up() {
+        for dir in self.removable_volumes() {
             if self.volumes.remove(&dir).is_some() {
                 fabric.note(|| format!("node-{} removes volume {dir}", self.id));
             }
@@ -62,22 +62,23 @@ impl Node {
     }
 
     /// Returns the discarded volumes that are safe to remove or already gone.
-    pub(super) fn given_up(&self) -> BTreeSet<VolumeDir> {
+    pub(super) fn removable_volumes(&self) -> BTreeSet<VolumeDir> {
         let leaving = || self.kernel.containers.keys().filter(|id| self.assigned(id).is_none());
         let is_used =
             |dir: &VolumeDir| leaving().any(|id| dir.as_str().starts_with(&format!("{}.", id.task)));
-        let orders = self.page.volumes.iter().filter(|_| self.agent.is_current);
-        let orders = orders.filter(|(_, duty)| **duty == VolumeDuty::Discard).map(|(dir, _)| dir);
+        let orders = self.assignment.volumes.iter().filter(|_| self.agent.is_current);
+        let orders =
+            orders.filter(|(_, assignment)| **assignment == VolumeAction::Discard).map(|(dir, _)| dir);
         orders.filter(|dir| !is_used(dir)).cloned().collect()
     }
 
     /// Sends a snapshot of each consistency group to the node that holds its replica.
-    pub(super) fn send_copies(&self, fabric: &mut Fabric) {
+    pub(super) fn replicate_volumes(&self, fabric: &mut Fabric) {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (dir, duty) in &self.page.volumes {
-            if let VolumeDuty::Send { to, copy, group, generation, idle, .. } = duty {
+        for (dir, assignment) in &self.assignment.volumes {
+            if let VolumeAction::Send { to, replica_dir, group, generation, idle, .. } = assignment {
                 let part = self.volumes.get(dir).map(|written| SnapshotPart {
-                    replica: copy.clone(),
+                    replica: replica_dir.clone(),
                     written: *written,
                     idle_generation: idle.then_some(*generation),
                 });
@@ -86,22 +87,33 @@ impl Node {
         }
         for ((_, to), parts) in groups {
             if let (Some(to), Some(parts)) = (to, parts.into_iter().collect()) {
-                self.tell(to, Peer::Copy { at_ms: fabric.now_ms + fabric.wall_ahead_ms, parts }, fabric);
+                self.send_to_peer(
+                    to,
+                    PeerMessage::VolumeSnapshot { at_ms: fabric.now_ms + fabric.wall_ahead_ms, parts },
+                    fabric,
+                );
             }
         }
     }
 
     /// Commits a snapshot to the local replica and reports it. A real connection keeps snapshots in order;
     /// here a reordered, older one is dropped.
-    pub(super) fn take_copy(&mut self, from: u64, at_ms: u64, parts: Vec<SnapshotPart>, fabric: &mut Fabric) {
+    pub(super) fn on_volume_snapshot(
+        &mut self,
+        from: u64,
+        at_ms: u64,
+        parts: Vec<SnapshotPart>,
+        fabric: &mut Fabric,
+    ) {
         let keeps = |part: &SnapshotPart| {
-            let duty = self.page.volumes.get(&part.replica);
+            let assignment = self.assignment.volumes.get(&part.replica);
             let is_newer = self.volumes.get(&part.replica).is_none_or(|written| *written <= part.written);
-            is_newer && matches!(duty, Some(VolumeDuty::Keep { from: source, .. }) if *source == name(from))
+            is_newer
+                && matches!(assignment, Some(VolumeAction::Keep { from: source, .. }) if *source == name(from))
         };
         if self.up && parts.iter().all(keeps) {
             self.volumes.extend(parts.iter().map(|part| (part.replica.clone(), part.written)));
-            let stored = |SnapshotPart { replica, idle_generation, .. }| CopyReport {
+            let stored = |SnapshotPart { replica, idle_generation, .. }| ReplicaReport {
                 dir: replica,
                 outcome: ReplicationOutcome::Stored { at_ms, idle_generation },
             };
@@ -116,7 +128,7 @@ impl Node {
                 discarded_volumes,
                 copies,
             };
-            self.say(report, fabric);
+            self.send_to_scheduler(report, fabric);
         }
     }
 }

@@ -1,19 +1,19 @@
 //! The simulated agent's session with a scheduler.
 
-use super::{FromNode, Node, Timer, next_assignment};
+use super::{FromNode, Node, NodeTimer, next_assignment};
 use crate::fabric::{Fabric, Host, Packet};
 use crate::scheduler::ToNode;
-use agent_core::Reports;
-use agent_core::report::files;
+use agent_core::StatusReports;
+use agent_core::report::checkpoint_file_reports;
 use dray_model::VolumeDir;
 use dray_model::assignment::Assignment;
 use dray_model::ids::CheckpointName;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval at which the agent checks its session and sends due heartbeats.
-const LOOK_MS: u64 = 250;
+const SESSION_POLL_INTERVAL_MS: u64 = 250;
 /// How long a session may be silent before the agent abandons it.
-const SILENCE_MS: u64 = 3_000;
+const SESSION_TIMEOUT_MS: u64 = 3_000;
 
 /// The agent's side of a scheduler session.
 #[derive(Debug)]
@@ -24,9 +24,9 @@ pub(super) struct Session {
     joined: bool,
     heartbeat_ms: u64,
     assignment: Assignment,
-    sent: Reports,
+    sent: StatusReports,
     /// Digests of the checkpoint files reported in this session; `None` until the first full report.
-    sent_kept: Option<BTreeMap<CheckpointName, String>>,
+    sent_files: Option<BTreeMap<CheckpointName, String>>,
     /// Removed volumes already reported in this session.
     sent_volumes: BTreeSet<VolumeDir>,
     /// Local send time of each unacknowledged heartbeat, by sequence number.
@@ -37,18 +37,18 @@ pub(super) struct Session {
 }
 
 impl Node {
-    pub(super) fn look_after_session(&mut self, fabric: &mut Fabric) {
-        self.after(LOOK_MS, Timer::Session, fabric);
+    pub(super) fn maintain_session(&mut self, fabric: &mut Fabric) {
+        self.after(SESSION_POLL_INTERVAL_MS, NodeTimer::Session, fabric);
         let now_ms = fabric.now_ms;
         match &self.agent.session {
             None => self.open_session(fabric),
-            Some(session) if now_ms - session.last_heard_ms > SILENCE_MS => {
+            Some(session) if now_ms - session.last_heard_ms > SESSION_TIMEOUT_MS => {
                 fabric.note(|| format!("node-{} session timed out", self.id));
                 self.agent.session = None;
                 self.open_session(fabric);
             }
             Some(session) if session.joined && now_ms - session.last_beat_ms >= session.heartbeat_ms => {
-                self.beat(fabric);
+                self.send_heartbeat(fabric);
             }
             Some(_) => {}
         }
@@ -65,8 +65,8 @@ impl Node {
             joined: false,
             heartbeat_ms: 0,
             assignment: Assignment::default(),
-            sent: Reports::default(),
-            sent_kept: None,
+            sent: StatusReports::default(),
+            sent_files: None,
             sent_volumes: BTreeSet::new(),
             beats: BTreeMap::new(),
             sequence: 0,
@@ -74,10 +74,10 @@ impl Node {
             last_heard_ms: fabric.now_ms,
         });
         let hello = FromNode::Hello { node: self.name(), about: Box::new(self.about()), seen: self.seen() };
-        self.say(hello, fabric);
+        self.send_to_scheduler(hello, fabric);
     }
 
-    pub(super) fn say(&self, message: FromNode, fabric: &mut Fabric) {
+    pub(super) fn send_to_scheduler(&self, message: FromNode, fabric: &mut Fabric) {
         if let Some(session) = &self.agent.session {
             let to = Host::Scheduler(session.scheduler);
             let packet = Packet::Up(session.number, Box::new(message));
@@ -85,14 +85,17 @@ impl Node {
         }
     }
 
-    fn beat(&mut self, fabric: &mut Fabric) {
+    fn send_heartbeat(&mut self, fabric: &mut Fabric) {
         let (now_ms, local_ms) = (fabric.now_ms, self.clock.local(fabric.now_ms));
         if let Some(session) = &mut self.agent.session {
             session.sequence += 1;
             session.last_beat_ms = now_ms;
             session.beats.insert(session.sequence, local_ms);
             let sequence = session.sequence;
-            self.say(FromNode::Beat { sequence, told: self.page.generation }, fabric);
+            self.send_to_scheduler(
+                FromNode::Heartbeat { sequence, generation: self.assignment.generation },
+                fabric,
+            );
         }
     }
 
@@ -103,7 +106,7 @@ impl Node {
         };
         session.last_heard_ms = fabric.now_ms;
         match message {
-            ToNode::Elsewhere { leader } => {
+            ToNode::Redirect { leader } => {
                 self.agent.session = None;
                 self.agent.next = leader.map_or(self.agent.next, |id| id - 1);
             }
@@ -112,7 +115,7 @@ impl Node {
                 session.joined = true;
                 session.heartbeat_ms = heartbeat_ms;
                 self.lease_ms = lease_ms;
-                self.report(Reports::of(&self.page, &self.agent.observed), fabric);
+                self.report(StatusReports::new(&self.assignment, &self.agent.observed), fabric);
             }
             ToNode::Full(assignment) => {
                 session.assignment = *assignment;
@@ -146,16 +149,16 @@ impl Node {
     }
 
     /// Reports to the scheduler what has changed since the last report.
-    pub(super) fn report(&mut self, now: Reports, fabric: &mut Fabric) {
+    pub(super) fn report(&mut self, now: StatusReports, fabric: &mut Fabric) {
         let (kept, here) = (self.digests(), self.about().peer_address);
-        let gone = self.given_up();
+        let gone = self.removable_volumes();
         let Some(session) = self.agent.session.as_mut().filter(|session| session.joined) else { return };
         let changed = now.since(&session.sent);
         session.sent = now;
-        let all_checkpoints = session.sent_kept.is_none();
-        let sent = session.sent_kept.take().unwrap_or_default();
-        let files = files(&kept, &sent, &session.assignment, here);
-        session.sent_kept = Some(kept);
+        let all_checkpoints = session.sent_files.is_none();
+        let sent = session.sent_files.take().unwrap_or_default();
+        let files = checkpoint_file_reports(&kept, &sent, &session.assignment, here);
+        session.sent_files = Some(kept);
         let tasks: Vec<_> = changed.tasks.into_values().collect();
         let migrations: Vec<_> = changed.migrations.into_values().collect();
         let checkpoints: Vec<_> = changed.checkpoints.into_values().chain(files).collect();
@@ -174,7 +177,7 @@ impl Node {
                 discarded_volumes,
                 copies: Vec::new(),
             };
-            self.say(report, fabric);
+            self.send_to_scheduler(report, fabric);
         }
     }
 }

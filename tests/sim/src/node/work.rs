@@ -1,13 +1,13 @@
 //! The simulated agent's background jobs. Each action takes a random time, may fail or be canceled, and
 //! changes the kernel atomically.
 
-use super::copy::{Copy, Phase};
-use super::receive::Receiving;
-use super::{Node, Timer, exited, number_of};
-use crate::fabric::{Fabric, Start};
-use crate::kernel::{Container, State};
-use crate::points::Point;
-use agent_core::{Action, Event, Stage};
+use super::receive::IncomingTransfer;
+use super::send::{OutgoingTransfer, TransferPhase};
+use super::{Node, NodeTimer, exited, number_of};
+use crate::fabric::{ContainerStart, Fabric};
+use crate::failpoints::Failpoint;
+use crate::kernel::{Container, ContainerState};
+use agent_core::{InstanceAction, InstanceEvent, InstanceStage};
 use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 
@@ -18,34 +18,34 @@ const LEASE_RETRY_MS: u64 = 200;
 #[derive(Debug, Clone)]
 pub(super) struct Job {
     pub(super) number: u64,
-    pub(super) task: Task,
+    pub(super) task: JobKind,
 }
 
 /// The action that a job performs, with its state.
 #[derive(Debug, Clone)]
-pub(super) enum Task {
+pub(super) enum JobKind {
     Start(TaskAssignment),
     Stop,
     Remove,
     Prepare,
-    Send(MigrationAssignment, Box<Copy>),
+    Send(MigrationAssignment, Box<OutgoingTransfer>),
     Take(Box<CheckpointAssignment>),
-    Receive(Receiving),
+    Receive(IncomingTransfer),
     Release,
     Thaw,
 }
 
 /// The next step of an agent's background job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum JobStep {
     /// The job's initial delay is over, and its action takes effect.
-    Do,
+    Perform,
     /// The job reaches a failpoint, where a fault may be injected.
-    At(Point),
+    At(Failpoint),
     /// The job continues after a failpoint.
-    Past(Point),
+    Past(Failpoint),
     /// The checkpoint is unpacked, so the container is restored and started.
-    Revive,
+    RestoreCheckpoint,
     /// The source scans for dirty pages.
     Scan,
     /// The source retries the freeze.
@@ -53,60 +53,63 @@ pub enum Step {
     /// The source has finished the dump.
     Dumped,
     /// The deadline expires for the peer to continue after the given round.
-    Late(u32),
+    Timeout(u32),
     /// The job was asked to cancel.
     Cancelled,
 }
 
 /// Returns an action's name for the trace.
-pub(super) fn name(action: &Action) -> &'static str {
+pub(super) fn name(action: &InstanceAction) -> &'static str {
     match action {
-        Action::Start(_) => "start",
-        Action::Stop { .. } => "stop",
-        Action::Remove => "remove",
-        Action::Prepare(_) => "prepare",
-        Action::Send(_) => "send",
-        Action::Take(_) => "checkpoint",
-        Action::Release => "release",
-        Action::Lend => "serve-pages",
-        Action::Thaw => "thaw",
-        Action::Pause => "pause",
-        Action::Unpause => "unpause",
-        Action::StopSidecar(_) | Action::StartSidecar(..) => "restart-sidecar",
-        Action::Cancel => "cancel",
+        InstanceAction::Start(_) => "start",
+        InstanceAction::Stop { .. } => "stop",
+        InstanceAction::Remove => "remove",
+        InstanceAction::Prepare(_) => "prepare",
+        InstanceAction::Send(_) => "send",
+        InstanceAction::Checkpoint(_) => "checkpoint",
+        InstanceAction::Release => "release",
+        InstanceAction::Lend => "serve-pages",
+        InstanceAction::Thaw => "thaw",
+        InstanceAction::Pause => "pause",
+        InstanceAction::Unpause => "unpause",
+        InstanceAction::StopSidecar(_) | InstanceAction::StartSidecar(..) => "restart-sidecar",
+        InstanceAction::Cancel => "cancel",
     }
 }
 
 impl Node {
-    pub(super) fn begin(&mut self, id: &InstanceId, action: Action, fabric: &mut Fabric) {
-        if let Action::Prepare(migration) | Action::Send(migration) = &action {
+    pub(super) fn start_action(&mut self, id: &InstanceId, action: InstanceAction, fabric: &mut Fabric) {
+        if let InstanceAction::Prepare(migration) | InstanceAction::Send(migration) = &action {
             self.agent.peers.extend(number_of(&migration.peer).map(|peer| (id.clone(), peer)));
         }
         let task = match action {
-            Action::Start(task) => Task::Start(task),
-            Action::Stop { .. } => Task::Stop,
-            Action::Remove => Task::Remove,
-            Action::Prepare(_) => Task::Prepare,
-            Action::Send(migration) => {
-                let copy = Box::new(Copy::new(self.next_stream(), &migration.terms, fabric.now_ms));
-                Task::Send(migration, copy)
+            InstanceAction::Start(task) => JobKind::Start(task),
+            InstanceAction::Stop { .. } => JobKind::Stop,
+            InstanceAction::Remove => JobKind::Remove,
+            InstanceAction::Prepare(_) => JobKind::Prepare,
+            InstanceAction::Send(migration) => {
+                let copy =
+                    Box::new(OutgoingTransfer::new(self.next_stream(), &migration.params, fabric.now_ms));
+                JobKind::Send(migration, copy)
             }
-            Action::Take(order) => Task::Take(order),
-            Action::Release => Task::Release,
-            Action::Thaw => Task::Thaw,
-            Action::Pause | Action::Unpause => unreachable!("the simulated user never pauses tasks"),
-            Action::StopSidecar(_) | Action::StartSidecar(..) => {
+            InstanceAction::Checkpoint(order) => JobKind::Take(order),
+            InstanceAction::Release => JobKind::Release,
+            InstanceAction::Thaw => JobKind::Thaw,
+            InstanceAction::Pause | InstanceAction::Unpause => {
+                unreachable!("the simulated user never pauses tasks")
+            }
+            InstanceAction::StopSidecar(_) | InstanceAction::StartSidecar(..) => {
                 unreachable!("simulated tasks have no sidecars")
             }
             // The simulated source always serves page requests, so there is nothing to start.
-            Action::Lend => return,
-            Action::Cancel => {
+            InstanceAction::Lend => return,
+            InstanceAction::Cancel => {
                 let job = self.agent.jobs.get(id).map_or(0, |job| job.number);
-                self.after(1, Timer::Work(id.clone(), job, Step::Cancelled), fabric);
+                self.after(1, NodeTimer::Work(id.clone(), job, JobStep::Cancelled), fabric);
                 return;
             }
         };
-        self.employ(id, task, fabric);
+        self.spawn_job(id, task, fabric);
     }
 
     /// Returns a transfer stream ID that is unique across all agents and their restarts.
@@ -119,97 +122,104 @@ impl Node {
         self.agent.job
     }
 
-    pub(super) fn employ(&mut self, id: &InstanceId, task: Task, fabric: &mut Fabric) {
+    pub(super) fn spawn_job(&mut self, id: &InstanceId, task: JobKind, fabric: &mut Fabric) {
         let number = self.next_job();
         self.agent.jobs.insert(id.clone(), Job { number, task });
-        let takes_ms = fabric.dice.delay(5..150, 1_000..15_000);
-        self.after(takes_ms, Timer::Work(id.clone(), number, Step::Do), fabric);
+        let takes_ms = fabric.rng.delay(5..150, 1_000..15_000);
+        self.after(takes_ms, NodeTimer::Work(id.clone(), number, JobStep::Perform), fabric);
     }
 
     /// Runs a job's next step. Does nothing if the job has been replaced.
-    pub(super) fn work(&mut self, id: &InstanceId, number: u64, step: Step, fabric: &mut Fabric) {
+    pub(super) fn work(&mut self, id: &InstanceId, number: u64, step: JobStep, fabric: &mut Fabric) {
         let Some(job) = self.agent.jobs.get(id).filter(|job| job.number == number).cloned() else { return };
         let event = match step {
-            Step::Do => self.perform(id, job, fabric),
-            Step::At(point) => self.reach(id, job, point, fabric),
-            Step::Past(point) => self.pass(id, job, point, fabric),
-            Step::Revive => self.revive(id, job, fabric),
-            Step::Scan => self.scan(id, job, fabric),
-            Step::Freeze => self.freeze(id, job, fabric),
-            Step::Dumped => self.dumped(id, job, fabric),
-            Step::Late(round) => self.late(id, &job.task, round),
-            Step::Cancelled => self.give_up(id, job),
+            JobStep::Perform => self.perform(id, job, fabric),
+            JobStep::At(point) => self.hit_failpoint(id, job, point, fabric),
+            JobStep::Past(point) => self.continue_after(id, job, point, fabric),
+            JobStep::RestoreCheckpoint => self.restore_checkpoint(id, job, fabric),
+            JobStep::Scan => self.scan(id, job, fabric),
+            JobStep::Freeze => self.freeze(id, job, fabric),
+            JobStep::Dumped => self.dumped(id, job, fabric),
+            JobStep::Timeout(round) => self.on_timeout(id, &job.task, round),
+            JobStep::Cancelled => self.cancel(id, job),
         };
         if let Some(event) = event {
-            if !matches!(event, Event::Froze | Event::Converged) {
+            if !matches!(event, InstanceEvent::Froze | InstanceEvent::Converged) {
                 self.agent.jobs.remove(id);
             }
-            self.happened(id, event, fabric);
-            self.repeat_end(id, fabric);
+            self.observe(id, event, fabric);
+            self.repeat_exit(id, fabric);
         }
     }
 
     /// Reports a container exit again if it happened while a job was running.
-    fn repeat_end(&mut self, id: &InstanceId, fabric: &mut Fabric) {
-        let running = self.agent.observed.instances.get(id).is_some_and(|have| have.stage == Stage::Running);
-        if running && self.state(id) == Some(State::Exited) {
-            self.happened(id, exited(id, fabric.now_ms), fabric);
+    fn repeat_exit(&mut self, id: &InstanceId, fabric: &mut Fabric) {
+        let running =
+            self.agent.observed.instances.get(id).is_some_and(|have| have.stage == InstanceStage::Running);
+        if running && self.state(id) == Some(ContainerState::Exited) {
+            self.observe(id, exited(id, fabric.now_ms), fabric);
         }
     }
 
-    fn perform(&mut self, id: &InstanceId, job: Job, fabric: &mut Fabric) -> Option<Event> {
-        let fails = fabric.dice.chance(40);
+    fn perform(&mut self, id: &InstanceId, job: Job, fabric: &mut Fabric) -> Option<InstanceEvent> {
+        let fails = fabric.rng.chance(40);
         match job.task {
-            Task::Start(_) if fails => Some(Event::StartFailed { message: "injected failure".into() }),
-            Task::Start(task) if task.restore.is_some() => self.unpack(id, job.number, fabric),
-            Task::Start(task) => Some(self.start_container(id, &task, fabric)),
-            Task::Stop => {
-                self.set_state(id, State::Exited);
+            JobKind::Start(_) if fails => {
+                Some(InstanceEvent::StartFailed { message: "injected failure".into() })
+            }
+            JobKind::Start(task) if task.restore.is_some() => self.unpack(id, job.number, fabric),
+            JobKind::Start(task) => Some(self.start_container(id, &task, fabric)),
+            JobKind::Stop => {
+                self.set_state(id, ContainerState::Exited);
                 Some(exited(id, fabric.now_ms))
             }
-            Task::Remove if fails => Some(Event::RemoveFailed { message: "injected failure".into() }),
-            Task::Remove => self.remove(id, job.number, fabric),
-            Task::Prepare if fails => Some(Event::Broken { message: "injected failure".into() }),
-            Task::Prepare => {
-                let waiting = Container { state: State::Waiting, ..Container::begun(0, None) };
+            JobKind::Remove if fails => {
+                Some(InstanceEvent::RemoveFailed { message: "injected failure".into() })
+            }
+            JobKind::Remove => self.remove(id, job.number, fabric),
+            JobKind::Prepare if fails => Some(InstanceEvent::Broken { message: "injected failure".into() }),
+            JobKind::Prepare => {
+                let waiting = Container { state: ContainerState::Waiting, ..Container::new(0, None) };
                 self.kernel.containers.insert(id.clone(), waiting);
-                self.come_to(id, job.number, Point::TargetPrepared, 1, fabric);
+                self.schedule_failpoint(id, job.number, Failpoint::TargetPrepared, 1, fabric);
                 None
             }
-            Task::Send(..) if fails => self.failed_to_send(id, Phase::Copying, "injected failure"),
-            Task::Send(..) => {
+            JobKind::Send(..) if fails => self.failed_to_send(id, TransferPhase::Copying, "injected failure"),
+            JobKind::Send(..) => {
                 // Undo any throttling left by an earlier migration.
-                self.lift(id);
-                self.come_to(id, job.number, Point::SourcePreCopy, 1, fabric);
+                self.unthrottle(id);
+                self.schedule_failpoint(id, job.number, Failpoint::SourcePreCopy, 1, fabric);
                 None
             }
-            Task::Take(order) => Some(self.capture(id, &order, fabric)),
-            Task::Receive(_) => None,
-            Task::Release => {
-                self.come_to(id, job.number, Point::TargetCommitted, 0, fabric);
+            JobKind::Take(order) => Some(self.capture(id, &order, fabric)),
+            JobKind::Receive(_) => None,
+            JobKind::Release => {
+                self.schedule_failpoint(id, job.number, Failpoint::TargetCommitted, 0, fabric);
                 None
             }
-            Task::Thaw => {
-                self.come_to(id, job.number, Point::SourceThawing, 0, fabric);
+            JobKind::Thaw => {
+                self.schedule_failpoint(id, job.number, Failpoint::SourceThawing, 0, fabric);
                 None
             }
         }
     }
 
     /// Removes an instance. Removing the leftovers of a migration passes through a failpoint first.
-    fn remove(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<Event> {
+    fn remove(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<InstanceEvent> {
         let point = match self.state(id) {
-            Some(State::Frozen) if self.agent.held.remove(id) => Point::SourceCommitted,
-            Some(State::Waiting | State::Held) => Point::TargetRemoving,
-            Some(State::Frozen | State::Running | State::Exited) | None => return Some(self.removed(id)),
+            Some(ContainerState::Frozen) if self.agent.held.remove(id) => Failpoint::SourceCommitted,
+            Some(ContainerState::Waiting | ContainerState::Held) => Failpoint::TargetRemoving,
+            Some(ContainerState::Frozen | ContainerState::Running | ContainerState::Exited) | None => {
+                return Some(self.removed(id));
+            }
         };
-        self.come_to(id, number, point, 0, fabric);
+        self.schedule_failpoint(id, number, point, 0, fabric);
         None
     }
 
-    pub(super) fn removed(&mut self, id: &InstanceId) -> Event {
+    pub(super) fn removed(&mut self, id: &InstanceId) -> InstanceEvent {
         self.kernel.containers.remove(id);
-        Event::Removed
+        InstanceEvent::Removed
     }
 
     /// Returns the task's lease expiry on the local clock: `Some(None)` if it needs no lease, and `None` if
@@ -224,127 +234,146 @@ impl Node {
 
     /// Unpacks a checkpoint while a shim waits to restore it. This is slow, so the agent may crash in the
     /// meantime.
-    fn unpack(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<Event> {
-        let waiting = Container { state: State::Waiting, ..Container::begun(0, None) };
+    fn unpack(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<InstanceEvent> {
+        let waiting = Container { state: ContainerState::Waiting, ..Container::new(0, None) };
         self.kernel.containers.insert(id.clone(), waiting);
-        let takes_ms = fabric.dice.delay(50..3_000, 3_000..15_000);
-        self.after(takes_ms, Timer::Work(id.clone(), number, Step::Revive), fabric);
+        let takes_ms = fabric.rng.delay(50..3_000, 3_000..15_000);
+        self.after(takes_ms, NodeTimer::Work(id.clone(), number, JobStep::RestoreCheckpoint), fabric);
         None
     }
 
-    fn revive(&mut self, id: &InstanceId, job: Job, fabric: &mut Fabric) -> Option<Event> {
-        let Task::Start(task) = job.task else { return None };
+    fn restore_checkpoint(
+        &mut self,
+        id: &InstanceId,
+        job: Job,
+        fabric: &mut Fabric,
+    ) -> Option<InstanceEvent> {
+        let JobKind::Start(task) = job.task else { return None };
         Some(self.start_container(id, &task, fabric))
     }
 
-    fn start_container(&mut self, id: &InstanceId, task: &TaskAssignment, fabric: &mut Fabric) -> Event {
+    fn start_container(
+        &mut self,
+        id: &InstanceId,
+        task: &TaskAssignment,
+        fabric: &mut Fabric,
+    ) -> InstanceEvent {
         let Some(lease_ms) = self.lease_end(task, fabric.now_ms) else {
-            return Event::StartFailed { message: "no lease".into() };
+            return InstanceEvent::StartFailed { message: "no lease".into() };
         };
         let saved = match &task.restore {
             Some(name) => match self.file_of(name) {
                 Some(saved) => Some(saved.clone()),
-                None => return Event::StartFailed { message: "checkpoint is not on this node yet".into() },
+                None => {
+                    return InstanceEvent::StartFailed {
+                        message: "checkpoint is not on this node yet".into(),
+                    };
+                }
             },
             None => None,
         };
         if !self.write_volume(task) {
-            return Event::StartFailed { message: "volume is no longer on this node".into() };
+            return InstanceEvent::StartFailed { message: "volume is no longer on this node".into() };
         }
-        fabric.started(Start {
+        fabric.started(ContainerStart {
             instance: id.clone(),
-            fell: self.fell.contains(id),
+            had_exited: self.exited_instances.contains(id),
             restored: saved.is_some(),
         });
         let mut fresh = || {
-            self.lives += 1;
-            self.id * 1_000_000 + self.lives
+            self.executions += 1;
+            self.id * 1_000_000 + self.executions
         };
         let container = match saved {
-            Some(saved) => saved.again(fresh, lease_ms),
-            None => Container::begun(fresh(), lease_ms),
+            Some(saved) => saved.restore(fresh, lease_ms),
+            None => Container::new(fresh(), lease_ms),
         };
         self.kernel.containers.insert(id.clone(), container);
-        Event::Started
+        InstanceEvent::Started
     }
 
-    pub(super) fn set_state(&mut self, id: &InstanceId, state: State) {
+    pub(super) fn set_state(&mut self, id: &InstanceId, state: ContainerState) {
         if let Some(container) = self.kernel.containers.get_mut(id) {
             container.state = state;
         }
     }
 
-    pub(super) fn state(&self, id: &InstanceId) -> Option<State> {
+    pub(super) fn state(&self, id: &InstanceId) -> Option<ContainerState> {
         self.kernel.containers.get(id).map(|container| container.state)
     }
 
     /// Resumes a task that was committed to this node. Without a valid lease it waits rather than fails,
     /// because this is the task's only copy. Safe to repeat if the task already runs.
-    pub(super) fn release(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<Event> {
-        let there = matches!(self.state(id), Some(State::Held | State::Running));
+    pub(super) fn release(
+        &mut self,
+        id: &InstanceId,
+        number: u64,
+        fabric: &mut Fabric,
+    ) -> Option<InstanceEvent> {
+        let there = matches!(self.state(id), Some(ContainerState::Held | ContainerState::Running));
         let Some(task) = self.assigned(id).filter(|_| there) else {
             return Some(self.lose(id, fabric.now_ms));
         };
         let Some(lease_ms) = self.lease_end(task, fabric.now_ms) else {
             self.after(
                 LEASE_RETRY_MS,
-                Timer::Work(id.clone(), number, Step::Past(Point::TargetCommitted)),
+                NodeTimer::Work(id.clone(), number, JobStep::Past(Failpoint::TargetCommitted)),
                 fabric,
             );
             return None;
         };
         if let Some(container) = self.kernel.containers.get_mut(id) {
-            container.state = State::Running;
+            container.state = ContainerState::Running;
             container.lease_ms = lease_ms;
         }
-        self.come_to(id, number, Point::TargetFilling, 1, fabric);
+        self.schedule_failpoint(id, number, Failpoint::TargetFilling, 1, fabric);
         None
     }
 
     pub(super) fn assigned(&self, id: &InstanceId) -> Option<&TaskAssignment> {
-        self.page.tasks.get(&id.task).filter(|task| task.epoch == id.epoch)
+        self.assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch)
     }
 
     /// Kills an instance that can't be resumed, and returns its exit event.
-    pub(super) fn lose(&mut self, id: &InstanceId, now_ms: u64) -> Event {
-        self.set_state(id, State::Exited);
+    pub(super) fn lose(&mut self, id: &InstanceId, now_ms: u64) -> InstanceEvent {
+        self.set_state(id, ContainerState::Exited);
         exited(id, now_ms)
     }
 
     /// Fails a transfer if the peer hasn't continued after `round` in time.
-    fn late(&mut self, id: &InstanceId, task: &Task, round: u32) -> Option<Event> {
+    fn on_timeout(&mut self, id: &InstanceId, task: &JobKind, round: u32) -> Option<InstanceEvent> {
         match task {
-            Task::Send(_, copy) if copy.waits_for(round) => {
+            JobKind::Send(_, copy) if copy.waits_for(round) => {
                 self.failed_to_send(id, copy.phase, "timed out waiting for the target")
             }
-            Task::Receive(receiving) if receiving.round == round && receiving.arrived.is_none() => {
-                Some(Event::Broken { message: "timed out waiting for the source".into() })
+            JobKind::Receive(receiving) if receiving.round == round && receiving.arrived.is_none() => {
+                Some(InstanceEvent::Broken { message: "timed out waiting for the source".into() })
             }
-            Task::Send(..)
-            | Task::Take(_)
-            | Task::Receive(_)
-            | Task::Start(_)
-            | Task::Stop
-            | Task::Remove
-            | Task::Prepare
-            | Task::Release
-            | Task::Thaw => None,
+            JobKind::Send(..)
+            | JobKind::Take(_)
+            | JobKind::Receive(_)
+            | JobKind::Start(_)
+            | JobKind::Stop
+            | JobKind::Remove
+            | JobKind::Prepare
+            | JobKind::Release
+            | JobKind::Thaw => None,
         }
     }
 
-    fn give_up(&mut self, id: &InstanceId, mut job: Job) -> Option<Event> {
+    fn cancel(&mut self, id: &InstanceId, mut job: Job) -> Option<InstanceEvent> {
         let message = || "canceled".to_owned();
         match &mut job.task {
-            Task::Start(_) => Some(Event::StartFailed { message: message() }),
-            Task::Take(_) => Some(Event::CaptureFailed { message: message(), frozen: false }),
-            Task::Prepare | Task::Receive(_) => Some(Event::Broken { message: message() }),
-            Task::Send(_, copy) if copy.phase == Phase::Freezing => {
+            JobKind::Start(_) => Some(InstanceEvent::StartFailed { message: message() }),
+            JobKind::Take(_) => Some(InstanceEvent::CaptureFailed { message: message(), frozen: false }),
+            JobKind::Prepare | JobKind::Receive(_) => Some(InstanceEvent::Broken { message: message() }),
+            JobKind::Send(_, copy) if copy.phase == TransferPhase::Freezing => {
                 copy.cancelled = true;
                 self.agent.jobs.insert(id.clone(), job);
                 None
             }
-            Task::Send(_, copy) => self.failed_to_send(id, copy.phase, "canceled"),
-            Task::Stop | Task::Remove | Task::Release | Task::Thaw => None,
+            JobKind::Send(_, copy) => self.failed_to_send(id, copy.phase, "canceled"),
+            JobKind::Stop | JobKind::Remove | JobKind::Release | JobKind::Thaw => None,
         }
     }
 }

@@ -3,30 +3,30 @@
 use super::{Proposer, Reader, Scheduler};
 use crate::fabric::Fabric;
 use dray_model::usage::{NodeUsage, TaskUsage};
-use scheduler_core::assignment::Duties;
+use scheduler_core::assignment::CheckpointAssignments;
 use scheduler_core::balance::Balancer;
-use scheduler_core::liveness::Tracker;
+use scheduler_core::liveness::LivenessTracker;
 use scheduler_core::load::Metrics;
-use scheduler_core::plan::Config;
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, State, plan};
 
 /// State that a scheduler keeps only while it is the leader.
 #[derive(Debug)]
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     pub(super) term: u64,
     /// The node liveness tracker; `None` until a quorum has confirmed the election.
-    pub(super) tracker: Option<Tracker>,
+    pub(super) tracker: Option<LivenessTracker>,
     /// Number of planner proposals that await their result.
-    under_way: usize,
+    in_flight: usize,
     metrics: Metrics,
     balancer: Option<Balancer>,
     next_round_ms: u64,
 }
 
-impl Leading {
+impl LeaderState {
     /// Runs a balancing round every two seconds. Each task uses 1.8 of its node's 4 CPUs, so two tasks on one
     /// node count as contention.
-    fn balance(&mut self, state: &State, planning: &mut Config, now_ms: u64) -> Vec<Op> {
+    fn balance(&mut self, state: &State, planning: &mut PlannerConfig, now_ms: u64) -> Vec<Op> {
         if now_ms < self.next_round_ms {
             return Vec::new();
         }
@@ -52,7 +52,7 @@ impl Scheduler {
     /// sessions.
     pub(super) fn leads(&self) -> bool {
         let confirmed = self.leading.as_ref().filter(|leading| leading.tracker.is_some());
-        let replica = self.replica.as_ref().filter(|replica| replica.leads());
+        let replica = self.replica.as_ref().filter(|replica| replica.is_active_leader());
         replica.is_some_and(|replica| confirmed.is_some_and(|leading| leading.term == replica.term()))
     }
 
@@ -66,11 +66,11 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn look(&mut self, fabric: &mut Fabric) {
+    pub(super) fn run_leader_loop(&mut self, fabric: &mut Fabric) {
         self.observe_leader(fabric);
         let Some(replica) = &mut self.replica else { return };
         let term = replica.term();
-        if !replica.leads() || !self.admission.is_open(replica.state(), term) {
+        if !replica.is_active_leader() || !self.admission.is_open(replica.state(), term) {
             if self.leading.take().is_some() {
                 self.close_all(fabric);
             }
@@ -82,7 +82,7 @@ impl Scheduler {
         }
         match &self.leading {
             None => self.confirm(term),
-            Some(leading) if leading.tracker.is_some() && leading.under_way == 0 => {
+            Some(leading) if leading.tracker.is_some() && leading.in_flight == 0 => {
                 self.propose_steps(fabric);
             }
             Some(_) => {}
@@ -91,10 +91,10 @@ impl Scheduler {
 
     fn confirm(&mut self, term: u64) {
         if let Some(Ok(ticket)) = self.replica.as_mut().map(|replica| replica.read_index()) {
-            self.leading = Some(Leading {
+            self.leading = Some(LeaderState {
                 term,
                 tracker: None,
-                under_way: 0,
+                in_flight: 0,
                 metrics: Metrics::default(),
                 balancer: None,
                 next_round_ms: 0,
@@ -108,10 +108,13 @@ impl Scheduler {
         let local_ms = self.clock.local(fabric.now_ms);
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             fabric.note(|| format!("scheduler-{} leads in term {term}", self.id));
-            leading.tracker = Some(Tracker::new(self.timing, local_ms));
-            // Mirrors `Contacts::begin_term`: a restarted scheduler has no cached checkpoint assignments.
-            self.duties =
-                self.replica.as_ref().map(|replica| Duties::of(replica.state())).unwrap_or_default();
+            leading.tracker = Some(LivenessTracker::new(self.timing, local_ms));
+            // Mirrors `SessionRegistry::begin_term`: a restarted scheduler has no cached checkpoint assignments.
+            self.assignments = self
+                .replica
+                .as_ref()
+                .map(|replica| CheckpointAssignments::of(replica.state()))
+                .unwrap_or_default();
         }
     }
 
@@ -129,18 +132,18 @@ impl Scheduler {
             .chain(leading.balance(state, &mut self.planning, now_ms))
             .collect();
         if !ops.is_empty() {
-            let op = Op::Steps { steps: ops };
+            let op = Op::Batch { steps: ops };
             fabric.note(|| format!("scheduler-{} proposes {op:?}", self.id));
             if let Ok(ticket) = replica.propose(&Command::new(now_ms, op)) {
-                leading.under_way += 1;
+                leading.in_flight += 1;
                 self.proposers.insert(ticket, Proposer::Planner);
             }
         }
     }
 
-    pub(super) fn step_answered(&mut self) {
+    pub(super) fn on_plan_result(&mut self) {
         if let Some(leading) = &mut self.leading {
-            leading.under_way = leading.under_way.saturating_sub(1);
+            leading.in_flight = leading.in_flight.saturating_sub(1);
         }
     }
 }

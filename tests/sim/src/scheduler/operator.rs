@@ -1,9 +1,9 @@
 //! Operator actions on a simulated scheduler: bootstrap, backup and disk replacement.
 
 use super::{Disk, Scheduler};
-use crate::check::Broken;
+use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
-use scheduler_core::replica::Founding;
+use scheduler_core::replica::BootstrapMembers;
 
 impl Scheduler {
     /// Returns the running process's bootstrap nonce, if its data directory is empty.
@@ -14,9 +14,13 @@ impl Scheduler {
 
     /// Bootstraps this scheduler as a founding member of a new cluster. Fails if the replica rejects the
     /// request.
-    pub fn found(&mut self, founding: &Founding, fabric: &mut Fabric) -> Result<(), Broken> {
-        if let Some(Err(error)) = self.replica.as_mut().map(|replica| replica.found(founding)) {
-            return Err(Broken::Stopped { id: self.id, why: error.to_string() });
+    pub fn bootstrap(
+        &mut self,
+        founding: &BootstrapMembers,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
+        if let Some(Err(error)) = self.replica.as_mut().map(|replica| replica.bootstrap(founding)) {
+            return Err(InvariantViolation::SchedulerFailed { id: self.id, why: error.to_string() });
         }
         self.pump(fabric)
     }

@@ -5,14 +5,14 @@ use crate::fabric::{Fabric, Host, Packet};
 use crate::node::{FromNode, name};
 use dray_model::assignment::Assignment;
 use dray_model::{LogMismatch, LogPosition, NodeName};
-use scheduler_core::assignment::{Duties, assignment_with};
-use scheduler_core::liveness::Beat;
-use scheduler_core::replica::{Done, Unanswered};
-use scheduler_core::{Command, Concerned, Op, Replica, Reply, assignment, news};
+use scheduler_core::assignment::{CheckpointAssignments, assignment_with};
+use scheduler_core::liveness::HeartbeatAction;
+use scheduler_core::replica::{AppliedProposal, LeadershipLost};
+use scheduler_core::{AffectedNodes, Command, Op, Replica, Reply, assignment, diff_to_send};
 
 /// With at most this many sessions, each change also verifies that the assignments of supposedly unaffected
 /// nodes are unchanged.
-const LOOKED_AT: usize = 8;
+const FULL_CHECK_SESSIONS_MAX: usize = 8;
 
 /// Clears the lists of image holders. They are only sent along with other changes, so they may be stale.
 fn without_holders(mut assignment: Assignment) -> Assignment {
@@ -34,10 +34,10 @@ pub(super) struct Session {
 }
 
 impl Scheduler {
-    pub(super) fn hear(&mut self, id: u64, node: u64, message: FromNode, fabric: &mut Fabric) {
+    pub(super) fn on_agent_message(&mut self, id: u64, node: u64, message: FromNode, fabric: &mut Fabric) {
         match message {
-            FromNode::Hello { node: name, about, seen } => {
-                let op = Op::RegisterNode { name, about };
+            FromNode::Hello { node: name, about: info, seen } => {
+                let op = Op::RegisterNode { name, info };
                 if self.admits(node, seen, fabric)
                     && self.leads()
                     && self.propose(op, Proposer::Hello(id), fabric)
@@ -45,17 +45,19 @@ impl Scheduler {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
                 } else {
                     let leader = self.replica.as_ref().and_then(|replica| replica.leader());
-                    self.say(id, node, ToNode::Elsewhere { leader }, fabric);
+                    self.send_to_agent(id, node, ToNode::Redirect { leader }, fabric);
                 }
             }
-            FromNode::Beat { sequence, told } => self.heard((id, node), sequence, told, fabric),
+            FromNode::Heartbeat { sequence, generation } => {
+                self.on_heartbeat((id, node), sequence, generation, fabric)
+            }
             FromNode::Report {
                 tasks,
                 migrations,
                 checkpoints,
                 all_checkpoints,
                 discarded_volumes,
-                copies,
+                copies: replicas,
             } => {
                 let images = Vec::new();
                 let report = |node, session| Op::Report {
@@ -67,7 +69,7 @@ impl Scheduler {
                     checkpoints,
                     all_checkpoints,
                     discarded_volumes,
-                    copies,
+                    replicas,
                     disk_pressure: None,
                 };
                 self.report((id, node), report, fabric);
@@ -78,14 +80,16 @@ impl Scheduler {
     /// Whether the Raft log contains the position that a node has seen. If the log is behind, the leader puts
     /// the cluster on hold.
     fn admits(&mut self, node: u64, seen: Option<LogPosition>, fabric: &mut Fabric) -> bool {
-        let Some(replica) = self.replica.as_ref().filter(|replica| replica.leads()) else { return false };
+        let Some(replica) = self.replica.as_ref().filter(|replica| replica.is_active_leader()) else {
+            return false;
+        };
         let (term, contains) = (replica.term(), replica.state().identity().check_contains(seen.as_ref()));
         match contains {
-            Ok(()) => self.admission.note_answer(term, &name(node)),
-            Err(LogMismatch::Behind { seen }) if !self.admission.has_answered(term, &name(node)) => {
+            Ok(()) => self.admission.record_response(term, &name(node)),
+            Err(LogMismatch::Behind { seen }) if !self.admission.has_responded(term, &name(node)) => {
                 self.propose(Op::HoldCluster { node: name(node), seen }, Proposer::Hold(node, term), fabric);
             }
-            Err(LogMismatch::OtherCluster { .. }) => fabric.accidents.foreign_calls += 1,
+            Err(LogMismatch::OtherCluster { .. }) => fabric.safeguards.foreign_calls += 1,
             Err(LogMismatch::Behind { .. } | LogMismatch::EmptyScheduler { .. }) => {}
         }
         contains.is_ok()
@@ -100,14 +104,14 @@ impl Scheduler {
         true
     }
 
-    pub(super) fn say(&self, session: u64, node: u64, message: ToNode, fabric: &mut Fabric) {
+    pub(super) fn send_to_agent(&self, session: u64, node: u64, message: ToNode, fabric: &mut Fabric) {
         let packet = Packet::Down(session, Box::new(message));
         fabric.stream(session, self.host(), Host::Node(node), packet);
     }
 
     fn close(&mut self, id: u64, fabric: &mut Fabric) {
         if let Some(session) = self.sessions.remove(&id) {
-            self.say(id, session.node, ToNode::Closed, fabric);
+            self.send_to_agent(id, session.node, ToNode::Closed, fabric);
         }
     }
 
@@ -118,8 +122,13 @@ impl Scheduler {
 
     /// Handles an applied node registration: starts the session, closes the node's older sessions, and sends
     /// the full assignment.
-    pub(super) fn registered(&mut self, id: u64, result: Result<Done, Unanswered>, fabric: &mut Fabric) {
-        let Ok(Done { result: Ok(Reply::Session { session: number }), .. }) = result else {
+    pub(super) fn registered(
+        &mut self,
+        id: u64,
+        result: Result<AppliedProposal, LeadershipLost>,
+        fabric: &mut Fabric,
+    ) {
+        let Ok(AppliedProposal { result: Ok(Reply::Session { session: number }), .. }) = result else {
             return self.close(id, fabric);
         };
         let Some(node) = self.sessions.get(&id).map(|session| session.node) else { return };
@@ -132,35 +141,36 @@ impl Scheduler {
         let Some(tracker) = tracker else { return self.close(id, fabric) };
         tracker.registered(&name(node), number, local_ms);
         let (heartbeat_ms, lease_ms) = (self.timing.heartbeat_ms, self.timing.lease_ms);
-        self.say(id, node, ToNode::Welcome { heartbeat_ms, lease_ms }, fabric);
+        self.send_to_agent(id, node, ToNode::Welcome { heartbeat_ms, lease_ms }, fabric);
         if let (Some(session), Some(replica)) = (self.sessions.get_mut(&id), &self.replica) {
             session.number = Some(number);
             session.sent = assignment(replica.state(), &name(node));
             let full = ToNode::Full(Box::new(session.sent.clone()));
-            self.say(id, node, full, fabric);
+            self.send_to_agent(id, node, full, fabric);
         }
     }
 
     /// Handles a heartbeat. It counts for liveness at once, but is acknowledged only after a quorum confirms
     /// that this scheduler was still the leader when it arrived.
-    fn heard(&mut self, (id, node): (u64, u64), sequence: u64, told: u64, fabric: &mut Fabric) {
+    fn on_heartbeat(&mut self, (id, node): (u64, u64), sequence: u64, generation: u64, fabric: &mut Fabric) {
         let local_ms = self.clock.local(fabric.now_ms);
         let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else { return };
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
-        let beat =
-            tracker.map_or(Beat::Close, |tracker| tracker.heartbeat(&name(node), number, told, local_ms));
+        let beat = tracker.map_or(HeartbeatAction::Close, |tracker| {
+            tracker.heartbeat(&name(node), number, generation, local_ms)
+        });
         let ticket = self.replica.as_mut().map(|replica| replica.read_index());
         match (beat, ticket) {
-            (Beat::Acknowledge, Some(Ok(ticket))) => {
-                self.readers.insert(ticket, Reader::Beat(id, sequence));
+            (HeartbeatAction::Acknowledge, Some(Ok(ticket))) => {
+                self.readers.insert(ticket, Reader::Heartbeat(id, sequence));
             }
-            (Beat::Acknowledge | Beat::Close, _) => self.close(id, fabric),
+            (HeartbeatAction::Acknowledge | HeartbeatAction::Close, _) => self.close(id, fabric),
         }
     }
 
     pub(super) fn acknowledge(&mut self, id: u64, sequence: u64, fabric: &mut Fabric) {
         if let Some(session) = self.sessions.get(&id) {
-            self.say(id, session.node, ToNode::Ack { sequence }, fabric);
+            self.send_to_agent(id, session.node, ToNode::Ack { sequence }, fabric);
         }
     }
 
@@ -179,45 +189,49 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn reported(&mut self, id: u64, result: &Result<Done, Unanswered>, fabric: &mut Fabric) {
-        if !matches!(result, Ok(Done { result: Ok(_), .. })) {
+    pub(super) fn reported(
+        &mut self,
+        id: u64,
+        result: &Result<AppliedProposal, LeadershipLost>,
+        fabric: &mut Fabric,
+    ) {
+        if !matches!(result, Ok(AppliedProposal { result: Ok(_), .. })) {
             self.close(id, fabric);
         }
     }
 
     /// Sends assignment diffs to the agents of all affected nodes.
-    pub(super) fn assign(&mut self, concerned: &Concerned, fabric: &mut Fabric) {
+    pub(super) fn assign(&mut self, concerned: &AffectedNodes, fabric: &mut Fabric) {
         let Some(state) = self.replica.as_ref().map(Replica::state) else { return };
         let mut nodes = concerned.nodes.clone();
-        if concerned.duties {
-            let duties = Duties::of(state);
-            nodes.extend(duties.changed_since(&self.duties).cloned());
-            self.duties = duties;
+        if concerned.checkpoints {
+            let assignments = CheckpointAssignments::of(state);
+            nodes.extend(assignments.changed_since(&self.duties).cloned());
+            self.duties = assignments;
         }
         // Checking every node is too slow in a large cluster.
-        let looks_at_all = concerned.everyone || self.sessions.len() <= LOOKED_AT;
+        let checks_all = concerned.all || self.sessions.len() <= FULL_CHECK_SESSIONS_MAX;
         let mut diffs = Vec::new();
         for (id, session) in self.sessions.iter_mut().filter(|(_, session)| session.number.is_some()) {
             let name = name(session.node);
-            let is_concerned = concerned.everyone || nodes.contains(&name);
-            if !is_concerned && !looks_at_all {
+            let is_concerned = concerned.all || nodes.contains(&name);
+            if !is_concerned && !checks_all {
                 continue;
             }
             let next = assignment_with(state, &name, &self.duties);
             if !is_concerned {
                 let (sent, next) = (without_holders(session.sent.clone()), without_holders(next));
-                let news = news(state, &sent, &next);
-                self.overlooked = self
-                    .overlooked
-                    .take()
-                    .or_else(|| news.map(|diff| format!("assignment change was not sent to {name}: {diff:?}")));
-            } else if let Some(diff) = news(state, &session.sent, &next) {
+                let update = diff_to_send(state, &sent, &next);
+                self.missed_update = self.missed_update.take().or_else(|| {
+                    update.map(|diff| format!("assignment change was not sent to {name}: {diff:?}"))
+                });
+            } else if let Some(diff) = diff_to_send(state, &session.sent, &next) {
                 session.sent = next;
                 diffs.push((*id, session.node, diff));
             }
         }
         for (id, node, diff) in diffs {
-            self.say(id, node, ToNode::Diff(Box::new(diff)), fabric);
+            self.send_to_agent(id, node, ToNode::Diff(Box::new(diff)), fabric);
         }
     }
 }

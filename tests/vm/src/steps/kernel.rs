@@ -1,78 +1,93 @@
 //! Single-VM tests: the kernel-facing crates' assumptions hold on this kernel, and pre-copy works with
 //! soft-dirty bits, the only dirty-page tracking before Linux 6.7.
 
-use crate::cluster::{PATIENT, SOON};
+use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::guest::Guest;
 use crate::machine::Kernel;
-use crate::payload::{MOUNT, Test};
-use crate::steps::{Lab, Step};
+use crate::payload::{MOUNT, TestBinary};
+use crate::steps::{TestStep, VmTestEnv};
 use anyhow::{Context, Result, ensure};
 use std::path::Path;
 use std::time::Duration;
 
 /// Name of the step that checks the VM's kernel, init system and cgroup version.
-pub(crate) const KIND: &str = "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
+pub(crate) const ENVIRONMENT_STEP: &str = "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
 
 /// The steps of the single-VM tier, in order.
-pub const STEPS: [Step; 6] = [
-    Step { name: KIND, run: is_another_machine },
-    Step { name: "deploy/setup-host.sh finds all runtime requirements", run: is_set_up },
-    Step { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
-    Step { name: "pre-copy with soft-dirty bits migrates 16 MiB and 256 MiB", run: moves_by_soft_dirty },
-    Step { name: "kernel WireGuard encrypts traffic between nodes, and the firewall works", run: filters },
-    Step { name: "volumes migrate, and cgroup v2 limits their I/O", run: limits_io },
+pub const STEPS: [TestStep; 6] = [
+    TestStep { name: ENVIRONMENT_STEP, run: check_environment },
+    TestStep { name: "deploy/setup-host.sh finds all runtime requirements", run: check_host_setup },
+    TestStep { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
+    TestStep {
+        name: "pre-copy with soft-dirty bits migrates 16 MiB and 256 MiB",
+        run: migrates_with_soft_dirty,
+    },
+    TestStep {
+        name: "kernel WireGuard encrypts traffic between nodes, and the firewall works",
+        run: encrypts_and_filters,
+    },
+    TestStep { name: "volumes migrate, and cgroup v2 limits their I/O", run: limits_io },
 ];
 
 /// Timeout for one test binary.
-const TESTS: Duration = Duration::from_secs(1200);
+const TEST_BINARY_TIMEOUT: Duration = Duration::from_secs(1200);
 /// Timeout for a step's end-to-end tests, by the VM's clock. That clock counts instructions, so while a test
 /// is polling, each VM second takes ten or more host seconds.
-const END_TO_END: Duration = Duration::from_secs(1080);
+const E2E_TIMEOUT: Duration = Duration::from_secs(1080);
 /// The test binary that starts a cluster inside the VM, with nodes in network namespaces.
 const CLUSTER_TESTS: &str = "e2e-e2e";
 
-pub(crate) fn is_another_machine(lab: &mut Lab) -> Result<String> {
+pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
-    let release = guest.run("uname -r", SOON)?;
-    ensure!(release.trim() == Kernel::Stable.version(&lab.images)?, "machine runs unexpected kernel {release}");
-    let layout =
-        guest.run("stat -f -c %T /sys/fs/cgroup; cat /proc/1/comm; grep -c cgroup /proc/mounts", SOON)?;
-    ensure!(layout == "cgroup2fs\nsystemd\n1\n", "expected systemd and a single cgroup v2 mount, found: {layout}");
+    let release = guest.run("uname -r", SHORT_TIMEOUT)?;
+    ensure!(
+        release.trim() == Kernel::Stable.version(&lab.images)?,
+        "machine runs unexpected kernel {release}"
+    );
+    let layout = guest
+        .run("stat -f -c %T /sys/fs/cgroup; cat /proc/1/comm; grep -c cgroup /proc/mounts", SHORT_TIMEOUT)?;
+    ensure!(
+        layout == "cgroup2fs\nsystemd\n1\n",
+        "expected systemd and a single cgroup v2 mount, found: {layout}"
+    );
     Ok(format!("Linux {}", release.trim()))
 }
 
-fn is_set_up(lab: &mut Lab) -> Result<String> {
+fn check_host_setup(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.prepare_all()?;
-    let said = lab.cluster.guest(1)?.run(&format!("{MOUNT}/deploy/setup-host.sh --runtime"), PATIENT)?;
-    link_programs(lab)?;
-    Ok(said.lines().find(|line| line.starts_with("criu")).unwrap_or_default().to_owned())
+    let output =
+        lab.cluster.guest(1)?.run(&format!("{MOUNT}/deploy/setup-host.sh --runtime"), LONG_TIMEOUT)?;
+    link_helper_binaries(lab)?;
+    Ok(output.lines().find(|line| line.starts_with("criu")).unwrap_or_default().to_owned())
 }
 
 /// Links helper binaries at the paths where cargo built them, which is where the tests expect them.
-fn link_programs(lab: &Lab) -> Result<()> {
+fn link_helper_binaries(lab: &VmTestEnv) -> Result<()> {
     let guest = lab.cluster.guest(1)?;
-    for program in lab.tests.iter().filter(|test| test.is_program) {
+    for program in lab.tests.iter().filter(|test| test.is_helper) {
         let (dir, path) = (dir_of(program).display(), program.path.display());
-        guest.run(&format!("mkdir -p {dir} && ln -sf {MOUNT}/tests/{} {path}", program.name), SOON)?;
+        guest
+            .run(&format!("mkdir -p {dir} && ln -sf {MOUNT}/tests/{} {path}", program.name), SHORT_TIMEOUT)?;
     }
     Ok(())
 }
 
-fn kernel_tests(lab: &mut Lab) -> Result<String> {
+fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
     let (mut passed, mut failures) = (0, Vec::new());
-    for test in lab.tests.iter().filter(|test| !test.is_program && test.name != CLUSTER_TESTS) {
-        for part in parts(lab, &test.name)? {
+    for test in lab.tests.iter().filter(|test| !test.is_helper && test.name != CLUSTER_TESTS) {
+        for part in test_commands(lab, &test.name)? {
             // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs test: the VM
             // has no `docs/`.
-            let command =
-                format!("{MOUNT}/tests/{part} --test-threads 1 --skip figures:: --skip the_documentation");
-            let answer = guest.try_run(&as_service(&command), TESTS)?;
-            let ok = answer.text.lines().filter(|line| line.ends_with("... ok")).count();
+            let command = format!(
+                "{MOUNT}/tests/{part} --test-threads 1 --skip performance:: --skip the_documentation"
+            );
+            let output = guest.try_run(&as_service(&command), TEST_BINARY_TIMEOUT)?;
+            let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();
             passed += ok;
             println!("vm:         {part}: {ok} tests");
-            if !answer.succeeded {
-                println!("{}", answer.text);
+            if !output.succeeded {
+                println!("{}", output.text);
                 failures.push(part);
             }
         }
@@ -83,51 +98,55 @@ fn kernel_tests(lab: &mut Lab) -> Result<String> {
 
 /// Returns the commands that run all tests of a binary. Memory-heavy binaries get one command per test, to
 /// stay within the timeout.
-fn parts(lab: &Lab, program: &str) -> Result<Vec<String>> {
-    if !["runtime-migrate", "checkpoint-pager"].contains(&program) {
-        return Ok(vec![program.to_owned()]);
+fn test_commands(lab: &VmTestEnv, binary: &str) -> Result<Vec<String>> {
+    if !["runtime-migrate", "checkpoint-pager"].contains(&binary) {
+        return Ok(vec![binary.to_owned()]);
     }
-    let listed = lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{program} --list"), SOON)?;
+    let listed = lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{binary} --list"), SHORT_TIMEOUT)?;
     let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
-    Ok(names.map(|name| format!("{program} --exact {name}")).collect())
+    Ok(names.map(|name| format!("{binary} --exact {name}")).collect())
 }
 
-fn moves_by_soft_dirty(lab: &mut Lab) -> Result<String> {
-    let said = end_to_end(lab, "engine::")?;
+fn migrates_with_soft_dirty(lab: &mut VmTestEnv) -> Result<String> {
+    let output = end_to_end(lab, "engine::")?;
     let moves: Vec<&str> =
-        said.lines().filter_map(|line| Some(&line[line.find("engine softDirty: ")?..])).collect();
-    ensure!(moves.len() == 2, "expected two migrations with soft-dirty tracking:\n{said}");
+        output.lines().filter_map(|line| Some(&line[line.find("engine softDirty: ")?..])).collect();
+    ensure!(moves.len() == 2, "expected two migrations with soft-dirty tracking:\n{output}");
     Ok(moves.join("; "))
 }
 
-fn filters(lab: &mut Lab) -> Result<String> {
-    let said = end_to_end(lab, "encryption:: network::a_policy")?;
-    ensure!(said.contains("encrypted by the kernel"), "kernel WireGuard was not used:\n{said}");
+fn encrypts_and_filters(lab: &mut VmTestEnv) -> Result<String> {
+    let output = end_to_end(lab, "encryption:: network::a_policy")?;
+    ensure!(output.contains("encrypted by the kernel"), "kernel WireGuard was not used:\n{output}");
     Ok(String::new())
 }
 
-fn limits_io(lab: &mut Lab) -> Result<String> {
-    let said = end_to_end(lab, "io_limits::")?;
-    ensure!(said.contains("1 passed"), "the I/O limits test didn't run:\n{said}");
+fn limits_io(lab: &mut VmTestEnv) -> Result<String> {
+    let output = end_to_end(lab, "io_limits::")?;
+    ensure!(output.contains("1 passed"), "the I/O limits test didn't run:\n{output}");
     Ok(String::new())
 }
 
 /// Runs end-to-end tests with all daemons in one VM, and returns their output.
-fn end_to_end(lab: &Lab, tests: &str) -> Result<String> {
+fn end_to_end(lab: &VmTestEnv, tests: &str) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
-    let test = lab.tests.iter().find(|test| test.name == CLUSTER_TESTS).context("end-to-end test binary not found")?;
-    place_as_built(&guest, test, &lab.repository)?;
+    let test = lab
+        .tests
+        .iter()
+        .find(|test| test.name == CLUSTER_TESTS)
+        .context("end-to-end test binary not found")?;
+    mirror_build_layout(&guest, test, &lab.repository)?;
     // Write to a file, because leftover processes of a test would keep a pipe open.
     let script = format!(
         "timeout {} {} {tests} --nocapture --test-threads 1 >/tmp/said 2>&1; code=$?; cat /tmp/said; exit $code",
-        END_TO_END.as_secs(),
+        E2E_TIMEOUT.as_secs(),
         test.path.display()
     );
-    guest.run(&as_service(&format!("bash -c '{script}'")), TESTS)
+    guest.run(&as_service(&format!("bash -c '{script}'")), TEST_BINARY_TIMEOUT)
 }
 
 /// Recreates cargo's directory layout in the VM, because the test binary looks for the other binaries there.
-fn place_as_built(guest: &Guest, test: &Test, repository: &Path) -> Result<()> {
+fn mirror_build_layout(guest: &Guest, test: &TestBinary, repository: &Path) -> Result<()> {
     let (deps, repository) = (dir_of(test).display(), repository.display());
     let script = format!(
         "set -e; mkdir -p {deps} {repository}/tests/e2e; ln -sf {MOUNT}/bin/* {deps}/..
@@ -135,16 +154,16 @@ fn place_as_built(guest: &Guest, test: &Test, repository: &Path) -> Result<()> {
         test.name,
         test.path.display()
     );
-    guest.run(&script, SOON).map(drop)
+    guest.run(&script, SHORT_TIMEOUT).map(drop)
 }
 
-fn dir_of(test: &Test) -> &Path {
+fn dir_of(test: &TestBinary) -> &Path {
     test.path.parent().unwrap_or(Path::new("/"))
 }
 
 /// Wraps a command in `systemd-run`, so that it runs in the same environment as a node agent.
 fn as_service(command: &str) -> String {
-    let limit = TESTS.as_secs() - 10;
+    let limit = TEST_BINARY_TIMEOUT.as_secs() - 10;
     format!(
         "systemd-run -q --wait --collect --pipe -p Delegate=yes -p LimitNOFILE=20000 -p RuntimeMaxSec={limit} \
          {command}"

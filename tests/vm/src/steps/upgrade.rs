@@ -1,23 +1,23 @@
 //! Rolling upgrade test: upgrades one VM at a time to a simulated next release, following `docs/install.md`,
 //! while a task with a connected client migrates between old and new agents.
 
-use crate::cluster::{Cluster, PATIENT};
-use crate::counter::Counter;
+use crate::cluster::{LONG_TIMEOUT, VmCluster};
+use crate::counter::GuestCounter;
 use crate::payload::MOUNT;
-use crate::steps::{Lab, TASK, figures, seen, service};
+use crate::steps::{TASK, VmTestEnv, client_summary, migration_summary, redis_address};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
 
 /// The task's migration targets after each VM's upgrade: to a new agent and back to an old one, then to the
 /// second upgraded VM, then to the last.
-const WAYS: [&[&str]; 3] = [&["machine-1", "machine-3"], &["machine-2"], &["machine-3"]];
+const TARGETS_AFTER_UPGRADE: [&[&str]; 3] = [&["machine-1", "machine-3"], &["machine-2"], &["machine-3"]];
 
-pub(crate) fn upgrades(lab: &mut Lab) -> Result<String> {
+pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     let task = cluster.await_running(TASK, None)?;
-    let counter = Counter::start(cluster.guest(3)?, service(task.ip))?;
+    let counter = GuestCounter::start(cluster.guest(3)?, redis_address(task.ip))?;
     let mut moves = Vec::new();
-    for (machine, way) in (1..).zip(WAYS) {
+    for (machine, way) in (1..).zip(TARGETS_AFTER_UPGRADE) {
         let (name, value) = dray_e2e::cluster::SIMULATE_NEXT;
         for service in ["dray-scheduler", "dray-node-agent"] {
             let drop_in = format!("/etc/systemd/system/{service}.service.d/next-release.conf");
@@ -26,20 +26,21 @@ pub(crate) fn upgrades(lab: &mut Lab) -> Result<String> {
                 .put(&drop_in, format!("[Service]\nEnvironment={name}={value}\n").as_bytes())?;
         }
         let install = format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup");
-        cluster.guest(machine)?.run(&install, PATIENT)?;
+        cluster.guest(machine)?.run(&install, LONG_TIMEOUT)?;
         cluster.await_nodes(3)?;
         for target in way {
             moves.extend(
-                go(cluster, target).with_context(|| format!("migration failed with {machine} of 3 machines upgraded"))?,
+                migrate_to(cluster, target)
+                    .with_context(|| format!("migration failed with {machine} of 3 machines upgraded"))?,
             );
         }
     }
-    await_level(cluster)?;
-    Ok(format!("{}; {}", moves.join("; "), seen(&counter.stop()?)))
+    await_cluster_version(cluster)?;
+    Ok(format!("{}; {}", moves.join("; "), client_summary(&counter.stop()?)))
 }
 
 /// Migrates the task to `target` unless it is already there.
-fn go(cluster: &Cluster, target: &str) -> Result<Option<String>> {
+fn migrate_to(cluster: &VmCluster, target: &str) -> Result<Option<String>> {
     let before = cluster.await_running(TASK, None)?;
     if before.node == target {
         return Ok(None);
@@ -47,12 +48,12 @@ fn go(cluster: &Cluster, target: &str) -> Result<Option<String>> {
     let migration = cluster.migrate(TASK, target)?;
     let after = cluster.await_running(TASK, Some(target))?;
     ensure!(after.restarts == before.restarts, "task was restarted by the migration");
-    Ok(Some(figures(&migration)))
+    Ok(Some(migration_summary(&migration)))
 }
 
 /// Waits for the cluster version to increase, which happens once all VMs are upgraded.
-fn await_level(cluster: &Cluster) -> Result<()> {
-    wait::settled("the cluster version to increase", PATIENT, || {
+fn await_cluster_version(cluster: &VmCluster) -> Result<()> {
+    wait::until_ok("the cluster version to increase", LONG_TIMEOUT, || {
         let status = cluster.ctl("cluster status -o json")?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
         ensure!(status["level"] == 2, "{status}");

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// A file lock or lease, with its byte range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lock {
-    pub kind: Kind,
-    pub access: Access,
+pub struct FileLock {
+    pub kind: LockKind,
+    pub access: LockAccess,
     /// Offset of the first locked byte.
     pub start: u64,
     /// Offset of the last locked byte, or `None` if the lock extends to the end of the file.
@@ -19,7 +19,7 @@ pub struct Lock {
 /// The API with which a file lock was acquired, which determines its owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum LockKind {
     /// Acquired with `F_SETLK` and owned by a process.
     Posix,
     /// Acquired with `F_OFD_SETLK` and owned by an open file description, which several processes may share.
@@ -33,23 +33,23 @@ pub enum Kind {
 /// Whether a file lock is shared (read) or exclusive (write).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Access {
+pub enum LockAccess {
     Read,
     Write,
 }
 
 /// A lock line from `/proc/locks` or `/proc/PID/fdinfo/FD` (proc_locks(5), proc_pid_fdinfo(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entry {
-    /// PID that acquired the lock: -1 for [`Kind::OpenFile`], or 0 if the process is not visible in this PID
+pub struct LockEntry {
+    /// PID that acquired the lock: -1 for [`LockKind::OpenFile`], or 0 if the process is not visible in this PID
     /// namespace.
     pub holder: i32,
     /// The file's device and inode.
     pub file: (u64, u64),
-    pub lock: Lock,
+    pub lock: FileLock,
 }
 
-impl Entry {
+impl LockEntry {
     /// Parses a line such as `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. Returns `None` for blocked lock
     /// requests (marked `->`) and for leases that are being broken, since neither counts as held.
     pub fn parse(line: &str) -> Option<Self> {
@@ -58,23 +58,23 @@ impl Entry {
             return None;
         };
         let kind = match (*kind, *state) {
-            ("POSIX", _) => Kind::Posix,
-            ("OFDLCK", _) => Kind::OpenFile,
-            ("FLOCK", _) => Kind::Flock,
-            ("LEASE", "ACTIVE") => Kind::Lease,
+            ("POSIX", _) => LockKind::Posix,
+            ("OFDLCK", _) => LockKind::OpenFile,
+            ("FLOCK", _) => LockKind::Flock,
+            ("LEASE", "ACTIVE") => LockKind::Lease,
             _ => return None,
         };
         let access = match *access {
-            "READ" => Access::Read,
-            "WRITE" => Access::Write,
+            "READ" => LockAccess::Read,
+            "WRITE" => LockAccess::Write,
             _ => return None,
         };
-        let lock = Lock { kind, access, start: start.parse().ok()?, last: last.parse().ok() };
+        let lock = FileLock { kind, access, start: start.parse().ok()?, last: last.parse().ok() };
         Some(Self { holder: holder.parse().ok()?, file: device_and_inode(file)?, lock })
     }
 
     /// Parses the locks in the contents of `/proc/PID/fdinfo/FD`.
-    pub fn of_descriptor(info: &str) -> impl Iterator<Item = Self> {
+    pub fn parse_fdinfo(info: &str) -> impl Iterator<Item = Self> {
         info.lines().filter_map(|line| Self::parse(line.strip_prefix("lock:")?))
     }
 }
@@ -88,17 +88,17 @@ fn device_and_inode(file: &str) -> Option<(u64, u64)> {
 }
 
 /// Formats a lock as, for example, `a POSIX write lock of bytes 120 to 127`.
-impl fmt::Display for Lock {
+impl fmt::Display for FileLock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let access = match self.access {
-            Access::Read => "read",
-            Access::Write => "write",
+            LockAccess::Read => "read",
+            LockAccess::Write => "write",
         };
         match self.kind {
-            Kind::Posix => write!(f, "a POSIX {access} lock")?,
-            Kind::OpenFile => write!(f, "an open file description {access} lock")?,
-            Kind::Flock => write!(f, "a {access} lock (flock)")?,
-            Kind::Lease => write!(f, "a {access} lease")?,
+            LockKind::Posix => write!(f, "a POSIX {access} lock")?,
+            LockKind::OpenFile => write!(f, "an open file description {access} lock")?,
+            LockKind::Flock => write!(f, "a {access} lock (flock)")?,
+            LockKind::Lease => write!(f, "a {access} lease")?,
         }
         match (self.start, self.last) {
             (0, None) => Ok(()),
@@ -114,19 +114,15 @@ mod tests {
 
     #[track_caller]
     fn check(line: &str, holder: i32, text: &str) {
-        let found = Entry::parse(line).unwrap();
+        let found = LockEntry::parse(line).unwrap();
         assert_eq!((found.holder, found.lock.to_string().as_str()), (holder, text));
         assert_eq!(found.file, (makedev(0xfe, 0), 26));
     }
 
     #[test]
-    fn held_locks_are_told_by_their_kind() {
+    fn parses_every_lock_kind() {
         check("1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF", 707, "a POSIX write lock");
-        check(
-            "2: POSIX  ADVISORY  READ 707 fe:00:26 120 127",
-            707,
-            "a POSIX read lock of bytes 120 to 127",
-        );
+        check("2: POSIX  ADVISORY  READ 707 fe:00:26 120 127", 707, "a POSIX read lock of bytes 120 to 127");
         check(
             "3: OFDLCK ADVISORY  READ -1 fe:00:26 8 EOF",
             -1,
@@ -137,17 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_waited_for_or_given_up_is_not_held() {
-        assert_eq!(Entry::parse("1: -> POSIX  ADVISORY  WRITE 709 fe:00:26 0 EOF"), None);
-        assert_eq!(Entry::parse("2: LEASE  BREAKING  UNLCK 709 fe:00:26 0 EOF"), None);
-        assert_eq!(Entry::parse("3: LEASE  BREAKING  READ 709 fe:00:26 0 EOF"), None);
-        assert_eq!(Entry::parse(""), None);
+    fn ignores_blocked_requests_and_breaking_leases() {
+        assert_eq!(LockEntry::parse("1: -> POSIX  ADVISORY  WRITE 709 fe:00:26 0 EOF"), None);
+        assert_eq!(LockEntry::parse("2: LEASE  BREAKING  UNLCK 709 fe:00:26 0 EOF"), None);
+        assert_eq!(LockEntry::parse("3: LEASE  BREAKING  READ 709 fe:00:26 0 EOF"), None);
+        assert_eq!(LockEntry::parse(""), None);
     }
 
     #[test]
-    fn the_locks_of_a_descriptor_are_among_other_lines() {
+    fn extracts_locks_from_fdinfo() {
         let info = "pos:\t0\nflags:\t02100002\nlock:\t1: POSIX  ADVISORY  WRITE 7 fe:00:26 120 120\nlock:\t2: FLOCK  ADVISORY  READ 7 fe:00:26 0 EOF\n";
-        let kinds: Vec<Kind> = Entry::of_descriptor(info).map(|entry| entry.lock.kind).collect();
-        assert_eq!(kinds, [Kind::Posix, Kind::Flock]);
+        let kinds: Vec<LockKind> = LockEntry::parse_fdinfo(info).map(|entry| entry.lock.kind).collect();
+        assert_eq!(kinds, [LockKind::Posix, LockKind::Flock]);
     }
 }

@@ -24,9 +24,9 @@ use super::{Terminal, TerminalError};
 use checkpoint_criu::image::MAGIC_BYTES;
 
 /// The CRIU image that lists all open files.
-const FILES: &str = "files.img";
+const FILES_IMAGE: &str = "files.img";
 /// The CRIU image with terminal settings. CRIU writes it only if a terminal is open.
-const SETTINGS: &str = "tty-info.img";
+const TTY_INFO_IMAGE: &str = "tty-info.img";
 /// CRIU's [`File::kind`] code for a file that is opened by path.
 const NAMED: u32 = 1;
 
@@ -76,7 +76,7 @@ struct TerminalFile {
 
 /// A subset of CRIU's `tty_info_entry`.
 #[derive(Clone, Copy, PartialEq, Message)]
-struct Settings {
+struct TtyInfo {
     /// Twice the terminal index, plus one for the master.
     #[prost(uint32, tag = "1")]
     id: u32,
@@ -94,14 +94,14 @@ pub fn external(init: i32) -> Option<String> {
 
 /// Whether the dumped container has a terminal open.
 pub(super) fn have_terminals(images: &Path) -> bool {
-    images.join(SETTINGS).exists()
+    images.join(TTY_INFO_IMAGE).exists()
 }
 
 /// Adds `/dev/tty` paths and terminal sessions to the images. Also fills in any foreground groups of
 /// `terminals` that only the images record.
 pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), TerminalError> {
-    change(&images.join(FILES), add_paths)?;
-    change(&images.join(SETTINGS), |entries| {
+    patch(&images.join(FILES_IMAGE), add_paths)?;
+    patch(&images.join(TTY_INFO_IMAGE), |entries| {
         terminals.iter_mut().try_for_each(|terminal| add_session(entries, terminal))
     })
 }
@@ -127,8 +127,8 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
     let Some(session) = &mut terminal.session else { return Ok(()) };
     let foreground = session.foreground.unwrap_or(session.leader);
     for entry in entries {
-        let found = Settings::decode(entry.as_slice())?;
-        let wanted = Settings { session: session.leader, foreground, ..found };
+        let found = TtyInfo::decode(entry.as_slice())?;
+        let wanted = TtyInfo { session: session.leader, foreground, ..found };
         if found.id / 2 == terminal.number && found != wanted {
             session.foreground = session.foreground.or((found.foreground != 0).then_some(found.foreground));
             // In protobuf, the last occurrence of a field wins.
@@ -139,7 +139,7 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
 }
 
 /// Applies `edit` to the length-prefixed entries of an image and rewrites the file.
-fn change(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) -> Result<(), TerminalError> {
+fn patch(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) -> Result<(), TerminalError> {
     let rewrite = || {
         let mut image = fs::read(path)?;
         let mut entries = entries(&image).ok_or(io::ErrorKind::InvalidData)?;

@@ -6,19 +6,19 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::calls::Request;
-use super::facts::{End, Open, Process};
-use super::{Session, Terminal};
+use super::inspect::{ProcessTerminals, TerminalDevice, TerminalFd};
+use super::syscalls::TerminalIoctl;
+use super::{Terminal, TerminalSession};
 use checkpoint_process::name::Name;
 
 /// Maximum number of external terminals that CRIU can dump. Each open `/dev/tty` counts as one (see
 /// [`super::images`]).
-const MOST_ALIASES: usize = 64;
+const DEV_TTY_FDS_MAX: usize = 64;
 
 /// A use of a terminal that cannot be restored and therefore blocks a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
-pub enum Obstacle {
+pub enum TerminalBlocker {
     /// No process has the controlling terminal open. CRIU finds terminals only through open descriptors.
     NotOpen,
     /// The terminal controls no session and its master is outside the container, which CRIU cannot restore.
@@ -30,18 +30,24 @@ pub enum Obstacle {
 }
 
 /// Formats the blocker as a phrase that follows the name of the process.
-impl fmt::Display for Obstacle {
+impl fmt::Display for TerminalBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotOpen => f.write_str("has a controlling terminal that no process has open"),
-            Self::NoSession => f.write_str("has the container's terminal open, but no session uses it as its controlling terminal"),
-            Self::Former => f.write_str("has /dev/tty open on a terminal that is no longer its controlling terminal"),
-            Self::TooMany => write!(f, "exceeds the container's limit of {MOST_ALIASES} open /dev/tty descriptors"),
+            Self::NoSession => f.write_str(
+                "has the container's terminal open, but no session uses it as its controlling terminal",
+            ),
+            Self::Former => {
+                f.write_str("has /dev/tty open on a terminal that is no longer its controlling terminal")
+            }
+            Self::TooMany => {
+                write!(f, "exceeds the container's limit of {DEV_TTY_FDS_MAX} open /dev/tty descriptors")
+            }
         }
     }
 }
 
-impl Obstacle {
+impl TerminalBlocker {
     /// Returns a hint for the user on how to remove the blocker.
     pub fn advice(self) -> &'static str {
         match self {
@@ -53,31 +59,31 @@ impl Obstacle {
 }
 
 /// Returns the terminals that the processes have open.
-pub(super) fn terminals(processes: &[Process]) -> Vec<Terminal> {
+pub(super) fn terminals(processes: &[ProcessTerminals]) -> Vec<Terminal> {
     let numbers: BTreeSet<u32> = descriptors(processes).filter_map(|(_, open)| open.number).collect();
     numbers.into_iter().map(|number| terminal(number, processes)).collect()
 }
 
 /// Returns the uses of terminals that block a migration.
-pub fn blockers(processes: &[Process]) -> Vec<(Name, Obstacle)> {
-    let aliases = || descriptors(processes).filter(|(_, open)| open.end == End::Alias);
+pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> {
+    let aliases = || descriptors(processes).filter(|(_, open)| open.device == TerminalDevice::Alias);
     let former = aliases().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
-    let has_no_session =
-        |number| holder(number, End::Master, processes).is_none() && session(number, processes).is_none();
+    let has_no_session = |number| {
+        holder(number, TerminalDevice::Master, processes).is_none() && session(number, processes).is_none()
+    };
     let living: BTreeSet<u32> =
         descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
     let no_session = living.into_iter().filter(|number| has_no_session(*number));
     let leaders = processes.iter().filter(|process| process.is_leader);
     leaders
         .filter(|leader| leader.terminal.is_some_and(|number| opener(number, processes).is_none()))
-        .map(|leader| (leader, Obstacle::NotOpen))
-        .chain(
-            no_session
-                .filter_map(|number| Some((holder(number, End::Slave, processes)?, Obstacle::NoSession))),
-        )
-        .chain(former.map(|(process, _)| (process, Obstacle::Former)))
-        .chain(aliases().nth(MOST_ALIASES).map(|(process, _)| (process, Obstacle::TooMany)))
-        .map(|(process, obstacle)| (process.name.clone(), obstacle))
+        .map(|leader| (leader, TerminalBlocker::NotOpen))
+        .chain(no_session.filter_map(|number| {
+            Some((holder(number, TerminalDevice::Slave, processes)?, TerminalBlocker::NoSession))
+        }))
+        .chain(former.map(|(process, _)| (process, TerminalBlocker::Former)))
+        .chain(aliases().nth(DEV_TTY_FDS_MAX).map(|(process, _)| (process, TerminalBlocker::TooMany)))
+        .map(|(process, blocker)| (process.name.clone(), blocker))
         .collect()
 }
 
@@ -85,18 +91,20 @@ pub fn blockers(processes: &[Process]) -> Vec<(Name, Obstacle)> {
 /// Returns `None` if a process lacks the controlling terminal, which no ioctl can fix.
 pub(super) fn corrections(
     number: u32,
-    wanted: &Session,
-    processes: &[Process],
-) -> Option<Vec<(i32, Request)>> {
+    wanted: &TerminalSession,
+    processes: &[ProcessTerminals],
+) -> Option<Vec<(i32, TerminalIoctl)>> {
     let found = session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
-    let request = |process: &Process| match process.is_leader {
-        true => (found.foreground != wanted.foreground).then_some(Request::Foreground(wanted.foreground)),
-        false => (!wanted.members.contains(&process.name.pid)).then_some(Request::GiveUp),
+    let request = |process: &ProcessTerminals| match process.is_leader {
+        true => {
+            (found.foreground != wanted.foreground).then_some(TerminalIoctl::SetForeground(wanted.foreground))
+        }
+        false => (!wanted.members.contains(&process.name.pid)).then_some(TerminalIoctl::DropControlling),
     };
     Some(members(number, processes).filter_map(|process| Some((process.pid, request(process)?))).collect())
 }
 
-fn terminal(number: u32, processes: &[Process]) -> Terminal {
+fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {
     let size = descriptors(processes).find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
     let session = session(number, processes);
     let opener = opener(number, processes).map(|process| process.name.pid);
@@ -110,9 +118,9 @@ fn terminal(number: u32, processes: &[Process]) -> Terminal {
     }
 }
 
-fn session(number: u32, processes: &[Process]) -> Option<Session> {
+fn session(number: u32, processes: &[ProcessTerminals]) -> Option<TerminalSession> {
     let members = || members(number, processes);
-    Some(Session {
+    Some(TerminalSession {
         leader: members().find(|process| process.is_leader)?.name.pid,
         foreground: members().find(|process| process.is_in_foreground).map(|process| process.group),
         members: members().map(|process| process.name.pid).collect(),
@@ -120,20 +128,22 @@ fn session(number: u32, processes: &[Process]) -> Option<Session> {
 }
 
 /// Returns the process in which CRIU recreates a terminal: the holder of the master, or else of the slave.
-fn opener(number: u32, processes: &[Process]) -> Option<&Process> {
-    holder(number, End::Master, processes).or_else(|| holder(number, End::Slave, processes))
+fn opener(number: u32, processes: &[ProcessTerminals]) -> Option<&ProcessTerminals> {
+    holder(number, TerminalDevice::Master, processes)
+        .or_else(|| holder(number, TerminalDevice::Slave, processes))
 }
 
 /// Returns the process with the lowest PID that has a terminal open through the given device.
-fn holder(number: u32, end: End, processes: &[Process]) -> Option<&Process> {
-    let holders = descriptors(processes).filter(|(_, open)| open.end == end && open.number == Some(number));
+fn holder(number: u32, device: TerminalDevice, processes: &[ProcessTerminals]) -> Option<&ProcessTerminals> {
+    let holders =
+        descriptors(processes).filter(|(_, open)| open.device == device && open.number == Some(number));
     holders.map(|(process, _)| process).min_by_key(|process| process.name.pid)
 }
 
-fn members(number: u32, processes: &[Process]) -> impl Iterator<Item = &Process> {
+fn members(number: u32, processes: &[ProcessTerminals]) -> impl Iterator<Item = &ProcessTerminals> {
     processes.iter().filter(move |process| process.terminal == Some(number))
 }
 
-fn descriptors(processes: &[Process]) -> impl Iterator<Item = (&Process, &Open)> {
+fn descriptors(processes: &[ProcessTerminals]) -> impl Iterator<Item = (&ProcessTerminals, &TerminalFd)> {
     processes.iter().flat_map(|process| process.open.iter().map(move |open| (process, open)))
 }

@@ -39,14 +39,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_every_processor_has_counts() {
+    fn flags_are_intersected_across_cpus() {
         let text = "processor\t: 0\nflags\t\t: fpu sse2 avx\n\nprocessor\t: 1\nflags\t\t: fpu sse2\n";
         assert_eq!(flags(text), ["fpu", "sse2"].map(str::to_owned).into());
         assert_eq!(flags("Features\t: fp asimd\n"), ["asimd", "fp"].map(str::to_owned).into());
     }
 
     #[test]
-    fn this_machine_has_some() {
+    fn reads_host_cpu_flags() {
         let (flags, _) = read().unwrap();
         assert!(flags.len() > 3, "{flags:?}");
     }

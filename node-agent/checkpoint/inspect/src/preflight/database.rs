@@ -21,16 +21,16 @@ const SMALLEST_PAGE_BYTES: u64 = 512;
 pub(super) fn would_break(pid: i32, fd: i32, file: &Metadata) -> bool {
     let may_be = file.is_file() && file.nlink() > 0 && file.len().is_multiple_of(SMALLEST_PAGE_BYTES);
     // Reading fails if the file is empty or was closed in the meantime.
-    may_be && look_into(pid, fd).unwrap_or(false)
+    may_be && probe_file(pid, fd).unwrap_or(false)
 }
 
 /// Checks the file system, access mode and header through a duplicate of `fd`. Reopening the file would break
 /// any lease on it.
-fn look_into(pid: i32, fd: i32) -> io::Result<bool> {
+fn probe_file(pid: i32, fd: i32) -> io::Result<bool> {
     let process = pidfd_open(Pid::from_raw(pid).ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
     let file = File::from(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);
-    let is_made_anew = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&fstatfs(&file)?.f_type);
-    if !is_made_anew || !fcntl_getfl(&file)?.contains(OFlags::RDWR) {
+    let is_recreated = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&fstatfs(&file)?.f_type);
+    if !is_recreated || !fcntl_getfl(&file)?.contains(OFlags::RDWR) {
         return Ok(false);
     }
     let mut header = [0; HEADER.len()];

@@ -20,16 +20,16 @@ use checkpoint_process::sys;
 pub(super) const DEFER_SECONDS_MAX: u32 = 31;
 /// How long a migration waits for all deferred handshakes to complete. Kernel timers can fire late by up to
 /// an eighth of their period.
-pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(36);
+pub const DEFERRED_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(36);
 
 /// A listening socket with `TCP_DEFER_ACCEPT` set.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Deferring {
+pub(super) struct DeferAcceptListener {
     pub(super) port: u16,
     pub(super) seconds: u32,
 }
 
-impl Deferring {
+impl DeferAcceptListener {
     pub(super) fn of(socket: &OwnedFd) -> Option<Self> {
         socket_acceptconn(socket).ok().filter(|listens| *listens)?;
         let seconds = sys::deferred_seconds(socket.as_fd()).ok().filter(|seconds| *seconds > 0)?;
@@ -39,19 +39,19 @@ impl Deferring {
 
 /// The ports on which a task listens with `TCP_DEFER_ACCEPT`.
 #[derive(Debug, Clone)]
-pub struct DeferringPorts {
+pub struct DeferAcceptPorts {
     /// Host PID of a process in the task's network namespace.
     pub init: i32,
-    /// The listening ports, from [`super::Report::deferring`].
+    /// The listening ports, from [`super::PreflightReport::defer_accept_ports`].
     pub ports: BTreeSet<u16>,
 }
 
-impl DeferringPorts {
+impl DeferAcceptPorts {
     /// Returns whether any of the `TCP_DEFER_ACCEPT` ports has a half-open connection.
     ///
     /// # Errors
     /// Fails if the process has exited or the sock_diag(7) query fails.
-    pub fn have_silent_client(&self) -> io::Result<bool> {
+    pub fn has_deferred_handshake(&self) -> io::Result<bool> {
         Ok(!self.ports.is_empty() && !diag::half_open_ports(self.init)?.is_disjoint(&self.ports))
     }
 }

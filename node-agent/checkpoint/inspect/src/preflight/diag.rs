@@ -12,14 +12,14 @@ use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
 use serde::{Deserialize, Serialize};
 
 use checkpoint_fixups::sockets::is_within_task;
-use checkpoint_process::netlink::{self, HEADER};
+use checkpoint_process::netlink::{self, HEADER_BYTES};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const REQUEST_DUMP: u16 = 0x301;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 /// Size of `struct unix_diag_msg`. The constants below are its attribute types (linux/unix_diag.h).
-const UNIX_MESSAGE: usize = 16;
+const UNIX_MESSAGE_BYTES: usize = 16;
 const UNIX_NAME: u16 = 0;
 const UNIX_PEER: u16 = 2;
 const UNIX_WAITING: u16 = 3;
@@ -29,25 +29,25 @@ const UNIX_SHUTDOWN: u16 = 6;
 const SHUT_BOTH: u8 = 3;
 const SHOW_NAME_PEER_AND_QUEUES: u32 = 1 | 4 | 8 | 16;
 /// Size of `struct inet_diag_msg` (linux/inet_diag.h).
-const INET_MESSAGE: usize = 72;
+const INET_MESSAGE_BYTES: usize = 72;
 /// Offset of `idiag_rqueue`: the number of unread bytes or, for a listener, of unaccepted connections.
-const WAITING: usize = 56;
+const RECV_QUEUE_OFFSET: usize = 56;
 const FAMILIES: [i32; 2] = [libc::AF_INET, libc::AF_INET6];
 /// TCP states from `enum tcp_state`. The `u32` constants below are bit masks of these states.
 const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
 const HALF_OPEN: u32 = 1 << 3 | 1 << 12;
 /// TCP states in which the socket is closing and the peer hasn't acknowledged its FIN.
-const ENDING: u32 = 1 << 4 | 1 << 9 | 1 << 11;
+const FIN_UNACKED: u32 = 1 << 4 | 1 << 9 | 1 << 11;
 /// TCP states in which the socket hasn't received the peer's FIN yet.
 const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
 /// Offset of `idiag_inode`, which is 0 if no process owns the socket.
-const INODE: usize = 68;
+const INODE_OFFSET: usize = 68;
 /// The attribute that holds `struct tcp_info`, followed by the offset of its `tcpi_notsent_bytes` field.
 const INET_INFO: u16 = 2;
-const NOT_SENT: usize = 144;
+const NOT_SENT_OFFSET: usize = 144;
 /// Maximum size of one netlink response from the kernel.
-const ANSWER: usize = 32 << 10;
+const RESPONSE_BYTES_MAX: usize = 32 << 10;
 
 /// The state of a Unix socket, as reported by sock_diag(7).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -67,9 +67,9 @@ pub(crate) struct UnixSocket {
 /// In-flight socket state that CRIU can't checkpoint, mainly connections that no process owns yet. This state
 /// is short-lived unless the application stops accepting connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Handshakes {
+pub struct PendingSockets {
     /// TCP listeners with established connections in their accept queue.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<AcceptQueue>,
     /// Number of half-open TCP connections, for which only the SYN has arrived. Stale ones aren't counted,
     /// because their clients are gone.
     pub half_open: u32,
@@ -77,7 +77,7 @@ pub struct Handshakes {
     pub unread: u32,
     /// Inodes of TCP sockets whose local peer was closed with data still to deliver. CRIU doesn't see the
     /// closed socket.
-    pub cut_short: BTreeSet<u64>,
+    pub closed_peer_inodes: BTreeSet<u64>,
     /// Number of TCP connections that the task has closed but that still have unsent data.
     pub unsent: usize,
     /// Number of unaccepted Unix socket connections. CRIU would either recreate them as root or fail.
@@ -88,7 +88,7 @@ pub struct Handshakes {
 
 /// A TCP listener with unaccepted connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct AcceptQueue {
     pub address: SocketAddr,
     /// Number of connections in the accept queue.
     pub connections: u32,
@@ -96,27 +96,27 @@ pub struct Waiting {
     pub inode: u64,
 }
 
-impl Handshakes {
+impl PendingSockets {
     /// Returns whether no pending socket state prevents a dump. Ignores `unread` and `unsent`.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
             && self.half_open == 0
-            && self.cut_short.is_empty()
+            && self.closed_peer_inodes.is_empty()
             && self.unix_waiting + self.unix_unread == 0
     }
 }
 
-impl fmt::Display for Handshakes {
+impl fmt::Display for PendingSockets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let waiting = self.waiting.iter().map(|Waiting { address, connections, .. }| {
+        let waiting = self.waiting.iter().map(|AcceptQueue { address, connections, .. }| {
             format!("{connections} connections to {address} not yet accepted")
         });
         let others = [
             (self.unix_waiting, "Unix socket connections not yet accepted"),
             (self.unix_unread, "named Unix sockets with unread datagrams"),
             (
-                self.cut_short.len().max(self.unsent),
+                self.closed_peer_inodes.len().max(self.unsent),
                 "connections closed by the task with undelivered data",
             ),
             (self.half_open as usize, "TCP handshakes in progress"),
@@ -133,29 +133,30 @@ impl fmt::Display for Handshakes {
 ///
 /// # Errors
 /// Fails if the network namespace can't be entered or the sock_diag(7) query fails.
-pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
-    let mut found = Handshakes::default();
+pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
+    let mut found = PendingSockets::default();
     let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
-    let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | ENDING);
+    let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | FIN_UNACKED);
     let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
-    let mut answers = ask(pid, requests)?.into_iter();
+    let mut answers = query(pid, requests)?.into_iter();
     add_unix(&answers.next().transpose()?.unwrap_or_default(), &mut found);
     let messages = answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
-    let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE);
-    let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & ENDING != 0);
+    let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE_BYTES);
+    let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & FIN_UNACKED != 0);
     beginning.iter().for_each(|message| add_inet(message, &mut found));
-    found.cut_short = cut_short(pid, &ending)?;
+    found.closed_peer_inodes = sockets_with_closed_peer(pid, &ending)?;
     found.unsent = ending.iter().filter(|message| is_closed_with_unsent_data(message)).count();
     let datagrams = answers.filter_map(Result::ok).flatten();
-    found.unread = datagrams.map(|message| number(&message, WAITING)).sum();
+    found.unread = datagrams.map(|message| read_u32(&message, RECV_QUEUE_OFFSET)).sum();
     Ok(found)
 }
 
 /// Returns the local port and remote address of each established but unaccepted TCP connection.
 pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> {
     // A connection gets an inode when it is accepted.
-    let waiting =
-        tcp_sockets(pid, 1 << ESTABLISHED)?.into_iter().filter(|message| number(message, INODE) == 0);
+    let waiting = tcp_sockets(pid, 1 << ESTABLISHED)?
+        .into_iter()
+        .filter(|message| read_u32(message, INODE_OFFSET) == 0);
     Ok(waiting.map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE))).collect())
 }
 
@@ -169,39 +170,39 @@ pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
 /// Returns whether an orphaned TCP socket still has unsent data. The peer counts as gone after three
 /// retransmissions.
 fn is_closed_with_unsent_data(message: &[u8]) -> bool {
-    let first = split(&message[INET_MESSAGE..], 4, 2);
+    let first = split(&message[INET_MESSAGE_BYTES..], 4, 2);
     let mut attributes = std::iter::successors(first, |(_, _, rest)| split(rest, 4, 2));
-    number(message, INODE) == 0
+    read_u32(message, INODE_OFFSET) == 0
         && message[3] < 3
-        && attributes.any(|(kind, info, _)| kind == INET_INFO && number(info, NOT_SENT) > 0)
+        && attributes.any(|(kind, info, _)| kind == INET_INFO && read_u32(info, NOT_SENT_OFFSET) > 0)
 }
 
 /// Returns the inodes of the sockets that still expect data from an orphaned local socket in `ending`.
-fn cut_short(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
+fn sockets_with_closed_peer(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
     // Either end may be an IPv6 socket with an IPv4-mapped address.
-    let ends = |message: &[u8], order: [End; 2]| {
+    let ends = |message: &[u8], order: [EndpointOffsets; 2]| {
         order.map(|end| address(message, end)).map(|end| (end.ip().to_canonical(), end.port()))
     };
     let closed: BTreeSet<_> = ending
         .iter()
-        .filter(|message| number(message, INODE) == 0)
+        .filter(|message| read_u32(message, INODE_OFFSET) == 0)
         .map(|message| ends(message, [LOCAL, REMOTE]))
         .filter(|&[own, peer]| is_within_task(own.into(), peer.into()))
         .collect();
     let receiving = if closed.is_empty() { Vec::new() } else { tcp_sockets(pid, RECEIVING)? };
     let peers = receiving.iter().filter(|message| closed.contains(&ends(message, [REMOTE, LOCAL])));
-    Ok(peers.map(|message| number(message, INODE).into()).filter(|inode| *inode != 0).collect())
+    Ok(peers.map(|message| read_u32(message, INODE_OFFSET).into()).filter(|inode| *inode != 0).collect())
 }
 
 fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
     let requests = FAMILIES.map(|family| inet_request(family, libc::IPPROTO_TCP, states));
-    let answers = ask(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
-    Ok(answers.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE).collect())
+    let answers = query(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    Ok(answers.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE_BYTES).collect())
 }
 
 /// Returns the Unix sockets in the network namespace of `pid`, keyed by inode.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
-    let answers = ask(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    let answers = query(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
     Ok(answers.concat().iter().filter_map(|message| unix_socket(message)).collect())
 }
 
@@ -230,25 +231,25 @@ fn family_byte(number: i32) -> Option<u8> {
 type Bodies = Vec<Vec<u8>>;
 
 /// Sends sock_diag(7) requests in the network namespace of `pid` and returns one response per request.
-fn ask(pid: i32, requests: Vec<Vec<u8>>) -> io::Result<Vec<io::Result<Bodies>>> {
+fn query(pid: i32, requests: Vec<Vec<u8>>) -> io::Result<Vec<io::Result<Bodies>>> {
     let socket = netlink::open(netlink::namespace_of(pid)?, SOCK_DIAG)?;
-    let ask = |request: Vec<u8>| {
+    let round_trip = |request: Vec<u8>| {
         rustix::io::write(&socket, &netlink::message(SOCK_DIAG_BY_FAMILY, REQUEST_DUMP, &request))?;
-        answers(&socket)
+        read_response(&socket)
     };
-    Ok(requests.into_iter().map(ask).collect())
+    Ok(requests.into_iter().map(round_trip).collect())
 }
 
-fn answers(socket: &OwnedFd) -> io::Result<Bodies> {
+fn read_response(socket: &OwnedFd) -> io::Result<Bodies> {
     let mut bodies = Vec::new();
-    let mut buffer = vec![0; ANSWER];
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     loop {
         let (read, _) = recv(socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = &buffer[..read];
-        while let Some((kind, body, after)) = split(rest, HEADER, 4) {
+        while let Some((kind, body, after)) = split(rest, HEADER_BYTES, 4) {
             match kind {
                 NLMSG_DONE => return Ok(bodies),
-                NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-number(body, 0).cast_signed())),
+                NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-read_u32(body, 0).cast_signed())),
                 _answer => bodies.push(body.to_vec()),
             }
             rest = after;
@@ -260,35 +261,35 @@ fn answers(socket: &OwnedFd) -> io::Result<Bodies> {
 /// remainder. The header starts with the total length (`width` bytes), followed by the type (two bytes).
 fn split(bytes: &[u8], head: usize, width: usize) -> Option<(u16, &[u8], &[u8])> {
     let length = match width {
-        2 => usize::from(short(bytes, 0)?),
+        2 => usize::from(read_u16(bytes, 0)?),
         _four => usize::try_from(u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?)).ok()?,
     };
     let body = bytes.get(head..length)?;
     let after = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some((short(bytes, width)?, body, after))
+    Some((read_u16(bytes, width)?, body, after))
 }
 
-fn short(bytes: &[u8], at: usize) -> Option<u16> {
+fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
 }
 
 /// Reads a `u32` in native byte order. Returns 0 if the message is too short.
-fn number(bytes: &[u8], at: usize) -> u32 {
+fn read_u32(bytes: &[u8], at: usize) -> u32 {
     let four = bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
     four.map_or(0, u32::from_ne_bytes)
 }
 
 fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
     let (mut socket, mut closed) = (UnixSocket::default(), false);
-    let mut rest = message.get(UNIX_MESSAGE..)?;
+    let mut rest = message.get(UNIX_MESSAGE_BYTES..)?;
     while let Some((kind, body, after)) = split(rest, 4, 2) {
         match kind {
-            UNIX_PEER => socket.peer = Some(number(body, 0).into()),
+            UNIX_PEER => socket.peer = Some(read_u32(body, 0).into()),
             UNIX_NAME => socket.name = Some(unix_name(body)),
             UNIX_WAITING => {
-                socket.waiting = (0..body.len()).step_by(4).map(|at| number(body, at).into()).collect();
+                socket.waiting = (0..body.len()).step_by(4).map(|at| read_u32(body, at).into()).collect();
             }
-            UNIX_QUEUES => (socket.unread, socket.backlog) = (number(body, 0), number(body, 4)),
+            UNIX_QUEUES => (socket.unread, socket.backlog) = (read_u32(body, 0), read_u32(body, 4)),
             UNIX_SHUTDOWN => closed = body.first() == Some(&SHUT_BOTH),
             _other => {}
         }
@@ -298,7 +299,7 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
     closed |= i32::from(message[1]) == libc::SOCK_DGRAM;
     // A closed peer has no inode. CRIU can restore a socket in that state (every JVM has one).
     socket.peer = socket.peer.filter(|peer| *peer != 0 || !closed);
-    Some((number(message, 4).into(), socket))
+    Some((read_u32(message, 4).into(), socket))
 }
 
 /// Decodes a Unix socket address. An abstract name starts with a NUL byte, which is shown as `@`.
@@ -310,7 +311,7 @@ fn unix_name(bytes: &[u8]) -> String {
     }
 }
 
-fn add_unix(messages: &Bodies, found: &mut Handshakes) {
+fn add_unix(messages: &Bodies, found: &mut PendingSockets) {
     let mut named = Vec::new();
     for (message, (_, socket)) in messages.iter().filter_map(|message| Some((message, unix_socket(message)?)))
     {
@@ -323,14 +324,14 @@ fn add_unix(messages: &Bodies, found: &mut Handshakes) {
     }
 }
 
-fn add_inet(message: &[u8], found: &mut Handshakes) {
-    let (state, retransmitted, waiting) = (message[1], message[3], number(message, WAITING));
+fn add_inet(message: &[u8], found: &mut PendingSockets) {
+    let (state, retransmitted, waiting) = (message[1], message[3], read_u32(message, RECV_QUEUE_OFFSET));
     match (state, waiting) {
         (LISTEN, 0) => {}
-        (LISTEN, connections) => found.waiting.push(Waiting {
+        (LISTEN, connections) => found.waiting.push(AcceptQueue {
             address: address(message, LOCAL),
             connections,
-            inode: number(message, INODE).into(),
+            inode: read_u32(message, INODE_OFFSET).into(),
         }),
         // A client that hasn't responded for a second is gone or will retry.
         _half_open => found.half_open += u32::from(retransmitted == 0),
@@ -338,11 +339,11 @@ fn add_inet(message: &[u8], found: &mut Handshakes) {
 }
 
 /// Offsets of one endpoint's port and IP address in `struct inet_diag_msg`.
-type End = (usize, usize);
-const LOCAL: End = (4, 8);
-const REMOTE: End = (6, 24);
+type EndpointOffsets = (usize, usize);
+const LOCAL: EndpointOffsets = (4, 8);
+const REMOTE: EndpointOffsets = (6, 24);
 
-fn address(message: &[u8], (port, ip): End) -> SocketAddr {
+fn address(message: &[u8], (port, ip): EndpointOffsets) -> SocketAddr {
     let port = u16::from_be_bytes([message[port], message[port + 1]]);
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&message[ip..ip + 16]);
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_of_a_pair_know_each_other() {
+    fn socket_pair_reports_peers() {
         let (one, other) = UnixStream::pair().unwrap();
         let sockets = unix_sockets(own()).unwrap();
         assert_eq!(sockets[&inode(&one)].peer, Some(inode(&other)));
@@ -377,17 +378,17 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_waits_until_it_is_accepted() {
+    fn connection_is_pending_until_accepted() {
         let listener = TcpListener::bind("[::1]:0").unwrap();
         let waiting = || {
-            let all = handshakes(own()).unwrap().waiting;
+            let all = pending_sockets(own()).unwrap().waiting;
             all.into_iter().find(|waiting| waiting.inode == inode(&listener))
         };
         assert_eq!(waiting(), None);
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).unwrap();
         let from = (address.port(), client.local_addr().unwrap());
-        assert_eq!(waiting(), Some(Waiting { address, connections: 1, inode: inode(&listener) }));
+        assert_eq!(waiting(), Some(AcceptQueue { address, connections: 1, inode: inode(&listener) }));
         assert!(not_accepted(own()).unwrap().contains(&from));
         let _accepted = listener.accept().unwrap();
         assert_eq!(waiting(), None);
@@ -395,9 +396,9 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_seen_until_they_are_read() {
+    fn datagrams_are_counted_until_read() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let unread = || handshakes(own()).unwrap().unread;
+        let unread = || pending_sockets(own()).unwrap().unread;
         let before = unread();
         socket.send_to(&[7; 100], socket.local_addr().unwrap()).unwrap();
         assert!(unread() >= before + 100);
@@ -406,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn names() {
+    fn decodes_unix_addresses() {
         assert_eq!(unix_name(b"\0bus"), "@bus");
         assert_eq!(unix_name(b"/run/x\0"), "/run/x");
     }

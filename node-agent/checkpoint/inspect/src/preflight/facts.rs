@@ -9,25 +9,25 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
 
-use super::diag::{UnixSocket, Waiting};
-use super::judge::QUEUED_SIGNALS_MAX;
+use super::diag::{AcceptQueue, UnixSocket};
+use super::evaluate::QUEUED_SIGNALS_MAX;
 use super::report::Name;
 use super::target::kibibytes;
-pub(super) use budget::Budget;
+pub(super) use budget::MemoryBudget;
 use checkpoint_fixups::locks;
 use checkpoint_process::bounded;
 use descriptor::descriptors;
 pub(super) use descriptor::{Descriptor, SocketFacts};
-pub(super) use memory::{Memory, limit};
+pub(super) use memory::{MemoryUsage, limit};
 
 mod budget;
 mod descriptor;
 mod memory;
 
 /// Namespace types that all processes of a container must share.
-const SHARED: [&str; 7] = ["user", "net", "pid", "ipc", "uts", "cgroup", "time"];
+const SHARED_NAMESPACES: [&str; 7] = ["user", "net", "pid", "ipc", "uts", "cgroup", "time"];
 /// Namespace types for which a process can have a separate namespace for its children (`*_for_children`).
-const CHILDREN: [&str; 2] = ["pid", "time"];
+const CHILD_NAMESPACES: [&str; 2] = ["pid", "time"];
 /// Offset of `EI_CLASS` in an ELF header, and its value for 32-bit binaries (elf(5)).
 const ELF_CLASS: (usize, u8) = (4, 1);
 /// The unit of `st_blocks` (stat(2)).
@@ -35,8 +35,8 @@ const BLOCK_BYTES: u64 = 512;
 
 /// The facts collected about a container for the preflight checks.
 #[derive(Debug, Clone)]
-pub(super) struct Facts {
-    pub(super) init: Process,
+pub(super) struct ContainerFacts {
+    pub(super) init: ProcessFacts,
     /// Root directory of the init process, as a path inside the container.
     pub(super) root: PathBuf,
     /// Host PIDs of the processes that share their address space with another process.
@@ -44,22 +44,22 @@ pub(super) struct Facts {
     /// Local ports that have a half-open TCP connection.
     pub(super) half_open: BTreeSet<u16>,
     /// Inodes of TCP sockets whose local peer was closed with data still to deliver.
-    pub(super) cut_short: BTreeSet<u64>,
-    pub(super) processes: Vec<Process>,
+    pub(super) closed_peer_inodes: BTreeSet<u64>,
+    pub(super) processes: Vec<ProcessFacts>,
     pub(super) mounts: Vec<Mount>,
     /// The Unix sockets in the container's network namespace, keyed by inode.
     pub(super) unix: BTreeMap<u64, UnixSocket>,
     /// Listeners with connections that stayed unaccepted across several scans.
-    pub(super) waiting: Vec<Waiting>,
+    pub(super) waiting: Vec<AcceptQueue>,
     /// The file locks of all processes on the node.
-    pub(super) locks: Vec<locks::Entry>,
+    pub(super) locks: Vec<locks::LockEntry>,
     /// The container's memory limit.
     pub(super) limit_bytes: Option<u64>,
 }
 
 /// The facts collected about one process.
 #[derive(Debug, Clone)]
-pub(super) struct Process {
+pub(super) struct ProcessFacts {
     /// Host PID.
     pub(super) pid: i32,
     pub(super) name: Name,
@@ -74,7 +74,7 @@ pub(super) struct Process {
     /// The soft `RLIMIT_NOFILE`.
     pub(super) open_files_max: Option<u64>,
     pub(super) bits32: bool,
-    pub(super) memory: Memory,
+    pub(super) memory: MemoryUsage,
     pub(super) huge_bytes: u64,
     /// Inodes of the process's namespaces, keyed by namespace type.
     pub(super) namespaces: BTreeMap<String, u64>,
@@ -113,11 +113,11 @@ pub(super) struct Mount {
 
 /// Collects the facts about one process, except for its memory usage, which is slow to read (see
 /// [`memory()`]).
-pub(super) fn process(pid: i32, budget: &mut Budget) -> io::Result<Process> {
+pub(super) fn process(pid: i32, budget: &mut MemoryBudget) -> io::Result<ProcessFacts> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let status = status(pid)?;
     let number = |name: &str| last_number(&status, name);
-    Ok(Process {
+    Ok(ProcessFacts {
         pid,
         name: name_in(&status, pid),
         parent: number("PPid").unwrap_or(0),
@@ -126,7 +126,7 @@ pub(super) fn process(pid: i32, budget: &mut Budget) -> io::Result<Process> {
         has_many_signals: has_many_signals(pid, &status),
         open_files_max: open_files_max(&base),
         bits32: is_32_bit(&base),
-        memory: Memory::default(),
+        memory: MemoryUsage::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
         namespaces: namespaces(&base)?,
         descriptors: descriptors(pid, &base, budget)?,
@@ -135,8 +135,8 @@ pub(super) fn process(pid: i32, budget: &mut Budget) -> io::Result<Process> {
 }
 
 /// Reads the memory usage of a process.
-pub(super) fn memory(pid: i32) -> Memory {
-    Memory::of(Path::new(&format!("/proc/{pid}")), &status(pid).unwrap_or_default())
+pub(super) fn memory(pid: i32) -> MemoryUsage {
+    MemoryUsage::of(Path::new(&format!("/proc/{pid}")), &status(pid).unwrap_or_default())
 }
 
 /// Reads the command name of a process and its PID inside the container.
@@ -197,8 +197,8 @@ fn is_32_bit(base: &Path) -> bool {
 
 fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
     let mut found = BTreeMap::new();
-    let of_children = CHILDREN.map(|kind| format!("{kind}_for_children"));
-    for kind in SHARED.into_iter().chain(of_children.iter().map(String::as_str)) {
+    let of_children = CHILD_NAMESPACES.map(|kind| format!("{kind}_for_children"));
+    for kind in SHARED_NAMESPACES.into_iter().chain(of_children.iter().map(String::as_str)) {
         match fs::metadata(base.join("ns").join(kind)) {
             Ok(meta) => found.insert(kind.to_owned(), meta.ino()),
             // The kernel lacks this namespace type, or the init of the children's namespace has exited.
@@ -210,8 +210,8 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
 }
 
 /// Returns a process's mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
-fn mappings(base: &Path, budget: &mut Budget) -> io::Result<Vec<Mapping>> {
-    let text = bounded::text(base.join("maps"))?;
+fn mappings(base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Mapping>> {
+    let text = bounded::read_to_string(base.join("maps"))?;
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in text.lines() {
@@ -275,8 +275,8 @@ fn unescaped(text: &str) -> String {
 }
 
 /// Returns the file locks of all processes on the node (proc_locks(5)).
-pub(super) fn locks() -> io::Result<Vec<locks::Entry>> {
-    Ok(fs::read_to_string("/proc/locks")?.lines().filter_map(locks::Entry::parse).collect())
+pub(super) fn locks() -> io::Result<Vec<locks::LockEntry>> {
+    Ok(fs::read_to_string("/proc/locks")?.lines().filter_map(locks::LockEntry::parse).collect())
 }
 
 #[cfg(test)]
@@ -284,14 +284,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mountinfo_lines() {
+    fn parses_mountinfo_line() {
         let found = mount(r"36 35 98:0 /r /mnt\040x rw,noatime master:1 - ext3 /dev/root rw").unwrap();
         assert_eq!((found.id, found.device.as_str(), found.kind.as_str()), (36, "98:0", "ext3"));
         assert_eq!(found.point, Path::new("/mnt x"));
     }
 
     #[test]
-    fn mapping_lines() {
+    fn parses_maps_lines() {
         let ring = "7f00-7f01 rw-s 00000000 00:10 2057                       anon_inode:[io_uring]";
         assert_eq!(mapped(ring), Some(("7f00-7f01", "anon_inode:[io_uring]")));
         assert_eq!(mapped("7f00-7f01 r--p 00000000 fe:00 39      /usr/lib/libc.so.6"), None);
@@ -301,13 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn this_process_can_be_read() {
+    fn reads_own_process() {
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let found = process(std::process::id().cast_signed(), &mut Budget::default()).unwrap();
+        let found = process(std::process::id().cast_signed(), &mut MemoryBudget::default()).unwrap();
         assert!(
             memory(found.pid).own_bytes > 0
                 && memory(found.pid).file_bytes > 0
-                && found.namespaces.len() == SHARED.len() + CHILDREN.len()
+                && found.namespaces.len() == SHARED_NAMESPACES.len() + CHILD_NAMESPACES.len()
         );
         assert!(!found.bits32 && found.huge_bytes == 0);
         assert!(found.descriptors.iter().any(|fd| {

@@ -8,9 +8,9 @@ use std::fs;
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
-use super::report::{Blocker, Condition};
+use super::report::{Blocker, ProcessCondition};
 use super::{database, facts};
-use checkpoint_memory::dirty::process::sharing;
+use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 
 /// Returns a blocker if a frozen container must not be dumped right now.
@@ -26,15 +26,15 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
     if let Some(pid) = pids.iter().find(has_entered) {
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
     }
-    let shares = sharing(&pids).pop_last().map(|pid| (pid, Condition::SharedMemory));
+    let shares = sharing_address_space(&pids).pop_last().map(|pid| (pid, ProcessCondition::SharedMemory));
     let found = shares.or_else(|| pids.iter().find_map(|pid| Some((*pid, open_database(*pid)?))));
     Ok(found.map(|(pid, condition)| Blocker::Process { process: facts::name(pid), condition }))
 }
 
-fn open_database(pid: i32) -> Option<Condition> {
+fn open_database(pid: i32) -> Option<ProcessCondition> {
     fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().find_map(|entry| {
         let (fd, path) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
         let is_database = database::would_break(pid, fd, &fs::metadata(&path).ok()?);
-        is_database.then(|| Condition::Database(fs::read_link(path).unwrap_or_default()))
+        is_database.then(|| ProcessCondition::Database(fs::read_link(path).unwrap_or_default()))
     })
 }

@@ -7,20 +7,20 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use checkpoint_fixups::terminals::Obstacle;
+use checkpoint_fixups::terminals::TerminalBlocker;
 
 pub use checkpoint_process::name::Name;
 
 mod condition;
 mod object;
 
-pub use condition::Condition;
-pub use object::Object;
+pub use condition::ProcessCondition;
+pub use object::UnsupportedObject;
 
 /// The result of running the preflight checks on a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
+pub struct PreflightReport {
     /// Everything that currently prevents a migration.
     pub blockers: Vec<Blocker>,
     /// Number of processes in the container.
@@ -39,7 +39,7 @@ pub struct Report {
     /// A process that runs a 32-bit binary, if any.
     pub bits32: Option<Name>,
     /// Ports of the listeners that have `TCP_DEFER_ACCEPT` set.
-    pub deferring: BTreeSet<u16>,
+    pub defer_accept_ports: BTreeSet<u16>,
 }
 
 /// A reason why a container can't be migrated right now.
@@ -47,37 +47,18 @@ pub struct Report {
 #[serde(tag = "reason", rename_all = "camelCase")]
 pub enum Blocker {
     /// A blocker in one container of a multi-container task.
-    InContainer {
-        container: String,
-        blocker: Box<Blocker>,
-    },
+    InContainer { container: String, blocker: Box<Blocker> },
     /// Two containers have the same pipe or deleted file open. After a restore, each would have its own copy.
-    OpenTwice {
-        path: PathBuf,
-    },
+    OpenTwice { path: PathBuf },
     /// A process is in a state that can't be migrated.
-    Process {
-        process: Name,
-        condition: Condition,
-    },
+    Process { process: Name, condition: ProcessCondition },
     /// A process has a file descriptor for an object that CRIU can't checkpoint.
-    Descriptor {
-        process: Name,
-        fd: i32,
-        object: Object,
-    },
+    Descriptor { process: Name, fd: i32, object: UnsupportedObject },
     /// A process has mapped an object that CRIU can't checkpoint. The object's descriptor may already be
     /// closed.
-    Mapped {
-        process: Name,
-        object: Object,
-    },
+    Mapped { process: Name, object: UnsupportedObject },
     /// A process has a file open that is outside the container's mounts.
-    OutsideFile {
-        process: Name,
-        fd: i32,
-        path: PathBuf,
-    },
+    OutsideFile { process: Name, fd: i32, path: PathBuf },
     /// A deleted file is still in use and exceeds CRIU's ghost file size limit.
     Deleted {
         process: Name,
@@ -131,14 +112,12 @@ pub enum Blocker {
         by: i32,
     },
     /// A process that was started from outside the container (`exec`) is still running.
-    Entered {
-        process: Name,
-    },
+    Entered { process: Name },
     /// A process uses a terminal in a way that can't be restored.
     Terminal {
         process: Name,
         /// The unsupported use of the terminal.
-        obstacle: Obstacle,
+        cause: TerminalBlocker,
     },
     /// A process is in a different namespace than the container's init.
     Namespace {
@@ -154,13 +133,9 @@ pub enum Blocker {
         kind: String,
     },
     /// The container has a mount on a `/proc` or `/sys` path that doesn't exist on the target.
-    NoSuchPath {
-        path: PathBuf,
-    },
+    NoSuchPath { path: PathBuf },
     /// A process runs a 32-bit binary, which the target's kernel doesn't support.
-    Bits32 {
-        process: Name,
-    },
+    Bits32 { process: Name },
     /// The restored container would exceed its memory limit, because a restore duplicates pages that are
     /// shared copy-on-write since a fork.
     OverLimit {
@@ -170,15 +145,15 @@ pub enum Blocker {
         limit: u64,
     },
     /// The target node has too little of a resource.
-    Room {
-        of: Resource,
+    InsufficientCapacity {
+        of: TargetResource,
         /// Bytes required.
         needed: u64,
         /// Bytes available on the target.
         available: u64,
     },
     /// The source node's run directory has too little free space for the checkpoint.
-    NoRoomHere {
+    SourceRunDirFull {
         /// Bytes required.
         needed: u64,
         /// Bytes available on the source.
@@ -196,7 +171,7 @@ pub enum Blocker {
 /// A resource that a migration needs on the target node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Resource {
+pub enum TargetResource {
     /// Memory for the container's processes.
     Memory,
     /// Disk space for the files that the container has written.
@@ -207,7 +182,7 @@ pub enum Resource {
     RunDirectory,
 }
 
-impl fmt::Display for Resource {
+impl fmt::Display for TargetResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Memory => "memory",
@@ -221,14 +196,14 @@ impl fmt::Display for Resource {
 /// Formats the blocker as `<problem>: <remedy>`.
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.fact(), self.advice())
+        write!(f, "{}: {}", self.problem(), self.advice())
     }
 }
 
 impl Blocker {
     /// Returns whether `later`, from a subsequent scan, is the same blocker. Ignores changes in the number of
     /// pending connections and in memory usage.
-    pub(super) fn is_still(&self, later: &Blocker) -> bool {
+    pub(super) fn is_same_as(&self, later: &Blocker) -> bool {
         match (self, later) {
             (
                 Self::NotAccepted { process, address, .. },
@@ -241,25 +216,29 @@ impl Blocker {
 
     /// Describes the problem that blocks the migration.
     #[must_use]
-    pub fn fact(&self) -> String {
+    pub fn problem(&self) -> String {
         match self {
             Self::InContainer { container, blocker } => {
-                format!("in container {container}, {}", blocker.fact())
+                format!("in container {container}, {}", blocker.problem())
             }
             Self::OpenTwice { path } => {
                 format!("two containers share the open pipe or deleted file {}", path.display())
             }
-            Self::Mount { path, kind } => format!("the mount at {} has unsupported type {kind}", path.display()),
+            Self::Mount { path, kind } => {
+                format!("the mount at {} has unsupported type {kind}", path.display())
+            }
             Self::NoSuchPath { path } => {
                 format!(
                     "the container has a mount at {}, a path that the target's kernel does not provide",
                     path.display()
                 )
             }
-            Self::Room { of, needed, available } => {
-                format!("the task needs {needed} bytes of {of} on the target, but only {available} are available")
+            Self::InsufficientCapacity { of, needed, available } => {
+                format!(
+                    "the task needs {needed} bytes of {of} on the target, but only {available} are available"
+                )
             }
-            Self::NoRoomHere { needed, available } => {
+            Self::SourceRunDirFull { needed, available } => {
                 format!(
                     "the checkpoint needs {needed} bytes in the source agent's run directory, but only {available} are available"
                 )
@@ -287,13 +266,13 @@ impl Blocker {
             | Self::Entered { .. }
             | Self::Namespace { .. }
             | Self::Terminal { .. }
-            | Self::Bits32 { .. } => self.fact_of_process(),
+            | Self::Bits32 { .. } => self.process_problem(),
         }
     }
 
     /// Describes the problem for a blocker that concerns one process. Returns an empty string for other
     /// blockers.
-    fn fact_of_process(&self) -> String {
+    fn process_problem(&self) -> String {
         match self {
             Self::Process { process, condition } => format!("{process} {condition}"),
             Self::Descriptor { process, fd, object } => format!("{process} uses {object} (fd {fd})"),
@@ -306,9 +285,14 @@ impl Blocker {
                 "{process} uses the deleted file {} of {bytes} bytes, which exceeds the {limit_bytes}-byte limit for deleted files",
                 path.display()
             ),
-            Self::Zombies { command } => format!("process {command:?} and its session leader are both zombies"),
+            Self::Zombies { command } => {
+                format!("process {command:?} and its session leader are both zombies")
+            }
             Self::Replaced { process, path } => {
-                format!("{process} still has {} open, which was replaced or deleted on the host", path.display())
+                format!(
+                    "{process} still has {} open, which was replaced or deleted on the host",
+                    path.display()
+                )
             }
             Self::OutsidePeer { process, fd, address } => {
                 let address = address.as_deref().unwrap_or("unnamed");
@@ -328,7 +312,7 @@ impl Blocker {
                 format!("{process} was started from outside the container (exec)")
             }
             Self::Namespace { process, kind } => format!("{process} has its own {kind} namespace"),
-            Self::Terminal { process, obstacle } => format!("{process} {obstacle}"),
+            Self::Terminal { process, cause: blocker } => format!("{process} {blocker}"),
             Self::Bits32 { process } => {
                 format!("{process} is a 32-bit binary, which the target's kernel does not support")
             }
@@ -337,8 +321,8 @@ impl Blocker {
             | Self::Mount { .. }
             | Self::NoSuchPath { .. }
             | Self::OverLimit { .. }
-            | Self::Room { .. }
-            | Self::NoRoomHere { .. }
+            | Self::InsufficientCapacity { .. }
+            | Self::SourceRunDirFull { .. }
             | Self::OlderCriu { .. } => String::new(),
         }
     }
@@ -354,20 +338,24 @@ impl Blocker {
             Self::OutsideFile { .. } => "restart the container without that file",
             Self::Zombies { .. } => "run the application under an init that reaps orphans, such as tini",
             Self::Replaced { .. } => "have the application reopen the file, or restart the application",
-            Self::Deleted { .. } => "have the application close the file, or avoid deleting it while it is in use",
+            Self::Deleted { .. } => {
+                "have the application close the file, or avoid deleting it while it is in use"
+            }
             Self::OutsidePeer { .. } => "close the connection, or use TCP instead",
             Self::NotAccepted { .. } => "have the application accept the connections or close the listener",
             Self::Locked { .. } => "stop the host process, or have it release the lock",
             Self::Traced { .. } => "detach the debugger",
             Self::Entered { .. } => "wait for the process to exit, or kill it",
             Self::Namespace { .. } => "disable the application's own sandbox",
-            Self::Terminal { obstacle, .. } => obstacle.advice(),
+            Self::Terminal { cause, .. } => cause.advice(),
             Self::Bits32 { .. } => "choose another target, or run a 64-bit build",
             Self::Mount { .. } => "unmount it, or have the application write to a regular directory",
             Self::NoSuchPath { .. } => "choose a target with the same kernel configuration and cgroup layout",
             Self::OverLimit { .. } => "raise the memory limit, or run fewer processes",
-            Self::Room { .. } => "choose another target, or free up capacity on this one",
-            Self::NoRoomHere { .. } => "free up space there, or configure a larger run_dir for the agent",
+            Self::InsufficientCapacity { .. } => "choose another target, or free up capacity on this one",
+            Self::SourceRunDirFull { .. } => {
+                "free up space there, or configure a larger run_dir for the agent"
+            }
             Self::OlderCriu { .. } => "upgrade CRIU by running deploy/setup-host.sh on the target",
         }
     }

@@ -9,16 +9,16 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, statvfs};
 use serde::{Deserialize, Serialize};
 
-use super::report::{Blocker, Name, Report, Resource};
+use super::report::{Blocker, Name, PreflightReport, TargetResource};
 
 /// A sysctl that exists only if the x86-64 kernel supports 32-bit binaries (see the kernel's sysctl/abi
 /// documentation).
-const RUNS_32_BIT: &str = "/proc/sys/abi/vsyscall32";
+const VSYSCALL32_SYSCTL: &str = "/proc/sys/abi/vsyscall32";
 
 /// The resources and kernel features that a container requires on a target node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Needs {
+pub struct TargetRequirements {
     /// The container's mount points under `/proc` and `/sys`, which must exist on the target.
     pub paths: BTreeSet<PathBuf>,
     /// Memory required by the container's processes.
@@ -40,7 +40,7 @@ pub struct Needs {
 /// The resources and kernel features available on a target node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Offer {
+pub struct TargetCapacity {
     /// The required paths that don't exist on the target.
     pub absent: BTreeSet<PathBuf>,
     /// Memory available without swapping.
@@ -55,11 +55,11 @@ pub struct Offer {
     pub checkpoint_bytes: u64,
 }
 
-impl Needs {
+impl TargetRequirements {
     /// Derives a container's requirements from its preflight report. `mounts` is as for [`super::inspect`],
     /// and `disk_bytes` is the size of the container's own files. The caller fills in the checkpoint size.
     #[must_use]
-    pub fn of(report: &Report, mounts: &[PathBuf], disk_bytes: u64, criu: &str) -> Self {
+    pub fn of(report: &PreflightReport, mounts: &[PathBuf], disk_bytes: u64, criu: &str) -> Self {
         let of_kernel = |path: &&PathBuf| path.starts_with("/proc") || path.starts_with("/sys");
         Self {
             paths: mounts.iter().filter(of_kernel).cloned().collect(),
@@ -76,17 +76,17 @@ impl Needs {
     /// Returns a blocker for each requirement that the target doesn't meet. The caller compares CRIU versions
     /// separately.
     #[must_use]
-    pub fn unmet(&self, offer: &Offer) -> Vec<Blocker> {
+    pub fn unmet(&self, offer: &TargetCapacity) -> Vec<Blocker> {
         let paths = self.paths.intersection(&offer.absent).cloned();
         let mut blockers: Vec<Blocker> = paths.map(|path| Blocker::NoSuchPath { path }).collect();
         for (of, needed, available) in [
-            (Resource::Memory, self.memory_bytes, offer.memory_bytes),
-            (Resource::HugePages, self.huge_bytes, offer.huge_bytes),
-            (Resource::Disk, self.disk_bytes, offer.disk_bytes),
-            (Resource::RunDirectory, self.checkpoint_bytes, offer.checkpoint_bytes),
+            (TargetResource::Memory, self.memory_bytes, offer.memory_bytes),
+            (TargetResource::HugePages, self.huge_bytes, offer.huge_bytes),
+            (TargetResource::Disk, self.disk_bytes, offer.disk_bytes),
+            (TargetResource::RunDirectory, self.checkpoint_bytes, offer.checkpoint_bytes),
         ] {
             if needed > available {
-                blockers.push(Blocker::Room { of, needed, available });
+                blockers.push(Blocker::InsufficientCapacity { of, needed, available });
             }
         }
         if let Some(process) = self.bits32.clone().filter(|_| !offer.bits32) {
@@ -96,20 +96,20 @@ impl Needs {
     }
 }
 
-impl Offer {
+impl TargetCapacity {
     /// Measures this node's available resources for `needs`. `disk` is the directory that containers write
     /// to, and `checkpoint_bytes` is the free space in the run directory.
     ///
     /// # Errors
     /// Fails if the memory or file system statistics can't be read.
-    pub fn here(needs: &Needs, disk: &Path, checkpoint_bytes: u64) -> io::Result<Self> {
+    pub fn measure(needs: &TargetRequirements, disk: &Path, checkpoint_bytes: u64) -> io::Result<Self> {
         let memory = fs::read_to_string("/proc/meminfo")?;
         let huge_page = kibibytes(&memory, "Hugepagesize:");
         Ok(Self {
             absent: needs.paths.iter().filter(|path| !kernel_has(path)).cloned().collect(),
             memory_bytes: kibibytes(&memory, "MemAvailable:"),
             huge_bytes: number(&memory, "HugePages_Free:") * huge_page,
-            bits32: Path::new(RUNS_32_BIT).exists(),
+            bits32: Path::new(VSYSCALL32_SYSCTL).exists(),
             disk_bytes: free_bytes(disk)?,
             checkpoint_bytes,
         })
@@ -149,9 +149,9 @@ fn number(text: &str, key: &str) -> u64 {
 mod tests {
     use super::*;
 
-    fn needs() -> Needs {
+    fn needs() -> TargetRequirements {
         let mounts = ["/dev", "/proc/kcore", "/sys/fs/cgroup/memory"].map(PathBuf::from);
-        let report = Report {
+        let report = PreflightReport {
             blockers: Vec::new(),
             processes: 1,
             resident_bytes: 100,
@@ -159,14 +159,14 @@ mod tests {
             huge_bytes: 0,
             ghost_bytes: 0,
             bits32: None,
-            ..Report::default()
+            ..PreflightReport::default()
         };
-        Needs { checkpoint_bytes: 20, ..Needs::of(&report, &mounts, 50, "4.2.1") }
+        TargetRequirements { checkpoint_bytes: 20, ..TargetRequirements::of(&report, &mounts, 50, "4.2.1") }
     }
 
-    fn offer() -> Offer {
+    fn offer() -> TargetCapacity {
         let absent = BTreeSet::new();
-        Offer {
+        TargetCapacity {
             absent,
             memory_bytes: 100,
             huge_bytes: 0,
@@ -177,36 +177,40 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(needs: &Needs, offer: &Offer, says: &[&str]) {
+    fn check(needs: &TargetRequirements, offer: &TargetCapacity, expected: &[&str]) {
         let found: Vec<String> = needs.unmet(offer).iter().map(ToString::to_string).collect();
-        assert_eq!(found.len(), says.len(), "{found:?}");
-        assert!(found.iter().zip(says).all(|(found, says)| found.contains(says)), "{found:?}");
+        assert_eq!(found.len(), expected.len(), "{found:?}");
+        assert!(found.iter().zip(expected).all(|(found, expected)| found.contains(expected)), "{found:?}");
     }
 
     #[test]
-    fn a_target_must_have_what_is_needed() {
+    fn unmet_requirements_block() {
         check(&needs(), &offer(), &[]);
         let absent = ["/proc/kcore", "/sys/fs/cgroup/memory"].map(PathBuf::from).into();
-        check(&needs(), &Offer { absent, ..offer() }, &["/proc/kcore", "/sys/fs/cgroup/memory"]);
+        check(&needs(), &TargetCapacity { absent, ..offer() }, &["/proc/kcore", "/sys/fs/cgroup/memory"]);
         check(
             &needs(),
-            &Offer { memory_bytes: 99, ..offer() },
+            &TargetCapacity { memory_bytes: 99, ..offer() },
             &["100 bytes of memory on the target, but only 99 are available"],
         );
-        check(&needs(), &Offer { disk_bytes: 0, ..offer() }, &["of disk"]);
-        check(&needs(), &Offer { checkpoint_bytes: 19, ..offer() }, &["in the agent's run directory on the"]);
-        check(&Needs { huge_bytes: 2 << 20, ..needs() }, &offer(), &["of huge pages"]);
+        check(&needs(), &TargetCapacity { disk_bytes: 0, ..offer() }, &["of disk"]);
+        check(
+            &needs(),
+            &TargetCapacity { checkpoint_bytes: 19, ..offer() },
+            &["in the agent's run directory on the"],
+        );
+        check(&TargetRequirements { huge_bytes: 2 << 20, ..needs() }, &offer(), &["of huge pages"]);
         let bits32 = Some(Name { pid: 7, command: "old".into() });
-        let old = Needs { bits32, ..needs() };
+        let old = TargetRequirements { bits32, ..needs() };
         check(&old, &offer(), &["process 7 (old) is a 32-bit binary"]);
-        check(&old, &Offer { bits32: true, ..offer() }, &[]);
+        check(&old, &TargetCapacity { bits32: true, ..offer() }, &[]);
     }
 
     #[test]
-    fn this_machine_lacks_only_what_is_made_up() {
+    fn only_existing_kernel_paths_are_found() {
         let here = |path: &str| {
-            let needs = Needs { paths: [PathBuf::from(path)].into(), ..needs() };
-            needs.unmet(&Offer::here(&needs, Path::new("/"), 20).unwrap())
+            let needs = TargetRequirements { paths: [PathBuf::from(path)].into(), ..needs() };
+            needs.unmet(&TargetCapacity::measure(&needs, Path::new("/"), 20).unwrap())
         };
         assert_eq!(here("/proc/self"), []);
         for path in ["/proc/no-such", "/etc", "/proc/../etc", "/proc/self/root/etc"] {

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use procfs::process::Process;
 
 use super::facts;
-use super::report::{Blocker, Condition};
+use super::report::{Blocker, ProcessCondition};
 
 /// Finds a process whose main thread is a zombie while other threads are alive. Most of `/proc/PID` is empty
 /// or unreadable for such a process, so this check must run before all others.
 pub fn with_threads(pids: &[i32]) -> Option<Blocker> {
     let mut stats = pids.iter().filter_map(|pid| Process::new(*pid).ok()?.stat().ok());
     let found = stats.find(|stat| stat.state == 'Z' && stat.num_threads > 1)?;
-    Some(Blocker::Process { process: facts::name(found.pid), condition: Condition::MainThreadExited })
+    Some(Blocker::Process { process: facts::name(found.pid), condition: ProcessCondition::MainThreadExited })
 }
 
 /// Finds a zombie whose session leader is also a zombie. Searches the children of live processes, because

@@ -14,17 +14,17 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-use super::snapshot::{Snapshot, Subject};
+use super::snapshot::{FactSubject, Snapshot};
 use checkpoint_memory::dirty::processes;
 use checkpoint_process::bounded::TEXT_BYTES_MAX;
 use checkpoint_process::freezer::Freezer;
 
 /// Maximum number of threads that inspect a container in parallel.
-const LOOKING_THREADS_MAX: usize = 8;
+const INSPECTION_THREADS_MAX: usize = 8;
 
 /// Time limit for each phase of an inspection. The container controls how much there is to inspect and stays
 /// frozen throughout.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Read buffer size for files in `/proc`.
 const READ_BYTES: usize = 4096;
@@ -86,8 +86,10 @@ impl Container {
     }
 
     /// Returns the host PID of the process that a subject belongs to.
-    pub(super) fn pid_of(&self, subject: Subject) -> io::Result<i32> {
-        let (Subject::Process(id) | Subject::Thread(id, _) | Subject::Descriptor(id, _)) = subject else {
+    pub(super) fn pid_of(&self, subject: FactSubject) -> io::Result<i32> {
+        let (FactSubject::Process(id) | FactSubject::Thread(id, _) | FactSubject::Descriptor(id, _)) =
+            subject
+        else {
             return Ok(self.init);
         };
         let found = self.processes.binary_search_by_key(&id, |process| process.id);
@@ -97,8 +99,8 @@ impl Container {
     }
 
     /// Duplicates a descriptor of a container process into this process.
-    pub(super) fn fetch(&self, subject: Subject) -> io::Result<OwnedFd> {
-        let Subject::Descriptor(_, fd) = subject else { return Err(io::ErrorKind::InvalidInput.into()) };
+    pub(super) fn fetch(&self, subject: FactSubject) -> io::Result<OwnedFd> {
+        let FactSubject::Descriptor(_, fd) = subject else { return Err(io::ErrorKind::InvalidInput.into()) };
         Ok(pidfd_getfd(pidfd(self.pid_of(subject)?)?, fd, PidfdGetfdFlags::empty())?)
     }
 }
@@ -150,7 +152,7 @@ impl ProcDir {
         Self::open(format!("/proc/{pid}"))
     }
 
-    pub(super) fn below(&self, name: impl Display) -> io::Result<Self> {
+    pub(super) fn subdir(&self, name: impl Display) -> io::Result<Self> {
         Self::open(format!("{}/{name}", self.path))
     }
 
@@ -196,7 +198,7 @@ impl ProcDir {
     }
 
     /// Lists the directory entries that have numeric names.
-    pub(super) fn numbers(&self) -> io::Result<Vec<i32>> {
+    pub(super) fn numeric_entries(&self) -> io::Result<Vec<i32>> {
         let mut numbers = Vec::new();
         for entry in Dir::read_from(&self.dir)? {
             numbers.extend(entry?.file_name().to_str().ok().and_then(|name| name.parse::<i32>().ok()));
@@ -235,19 +237,24 @@ impl<'a> Fields<'a> {
 }
 
 /// Runs `look` on all items in parallel and returns the results in item order.
-pub(super) fn look_at_each<T: Sync, R: Send>(
+pub(super) fn inspect_each<T: Sync, R: Send>(
     items: &[T],
     into: &mut Snapshot,
-    look: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
+    inspect_with_deadline: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
-    let (next, began) = (AtomicUsize::new(0), Instant::now());
-    let look = |item, into: &mut Snapshot| match began.elapsed() < LOOK_TIMEOUT {
-        true => look(item, into),
-        false => Err(io::Error::other(format!("timed out after {LOOK_TIMEOUT:?}: the container has too much state to inspect"))),
+    let (next, started) = (AtomicUsize::new(0), Instant::now());
+    let inspect_with_deadline = |item, into: &mut Snapshot| match started.elapsed() < INSPECTION_TIMEOUT {
+        true => inspect_with_deadline(item, into),
+        false => Err(io::Error::other(format!(
+            "timed out after {INSPECTION_TIMEOUT:?}: the container has too much state to inspect"
+        ))),
     };
     let work = |into: &mut Snapshot| -> io::Result<BTreeMap<usize, R>> {
         let turns = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        turns.take_while(|at| *at < items.len()).map(|at| Ok((at, look(&items[at], into)?))).collect()
+        turns
+            .take_while(|at| *at < items.len())
+            .map(|at| Ok((at, inspect_with_deadline(&items[at], into)?)))
+            .collect()
     };
     let help = || {
         let mut part = Snapshot::default();
@@ -256,7 +263,7 @@ pub(super) fn look_at_each<T: Sync, R: Send>(
     thread::scope(|scope| {
         // Ignore spawn failures: fewer threads only make the inspection slower.
         let helpers =
-            (1..items.len().min(processors())).map(|_| thread::Builder::new().spawn_scoped(scope, help));
+            (1..items.len().min(worker_count())).map(|_| thread::Builder::new().spawn_scoped(scope, help));
         let helpers: Vec<_> = helpers.flatten().collect();
         let mut results = work(into)?;
         for helper in helpers {
@@ -268,10 +275,10 @@ pub(super) fn look_at_each<T: Sync, R: Send>(
     })
 }
 
-fn processors() -> usize {
-    static PROCESSORS: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
-    *PROCESSORS
-        .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(LOOKING_THREADS_MAX))
+fn worker_count() -> usize {
+    static WORKER_COUNT: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
+    *WORKER_COUNT
+        .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(INSPECTION_THREADS_MAX))
 }
 
 /// Runs `work` on a temporary thread, so that `work` may change the thread's namespaces or capabilities.
@@ -282,14 +289,14 @@ pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send
 }
 
 /// A job that runs on a background thread, concurrently with CRIU.
-pub(super) struct Meanwhile<T>(io::Result<thread::JoinHandle<io::Result<T>>>);
+pub(super) struct BackgroundJob<T>(io::Result<thread::JoinHandle<io::Result<T>>>);
 
-impl<T: Send + 'static> Meanwhile<T> {
-    pub(super) fn begin(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
+impl<T: Send + 'static> BackgroundJob<T> {
+    pub(super) fn spawn(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
         Self(thread::Builder::new().name("snapshot".to_owned()).spawn(work))
     }
 
-    pub(super) fn end(self) -> io::Result<T> {
+    pub(super) fn join(self) -> io::Result<T> {
         self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::VerifyError;
 use super::container::{Container, ProcDir, Process, Side};
 use checkpoint_memory::dirty::maps::may_be_old_vdso;
-use checkpoint_memory::dirty::{PageBatch, ReadError, read_pages};
+use checkpoint_memory::dirty::{PageBatch, PageReadError, read_pages};
 use checkpoint_process::bounded;
 use checkpoint_process::checksums::{Checksums, for_each_extent};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
@@ -29,7 +29,7 @@ const PAGEMAP_STEP_BYTES: u64 = 32 << 20;
 
 /// The checksums of one container.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Contents {
+pub(super) struct ContentChecksums {
     sums: Checksums,
     /// Container PID, start and end of each mapping owned by the source's kernel. CRIU may rewrite these
     /// mappings on the target.
@@ -51,15 +51,15 @@ struct Mapping<'a> {
 }
 
 /// The state of one checksum pass over a container.
-struct Pass<'a> {
+struct ChecksumPass<'a> {
     side: Side,
-    contents: &'a mut Contents,
+    contents: &'a mut ContentChecksums,
     /// Device, inode, offset and length of the ranges of unlinked files that were already read. Many
     /// processes may share such a file.
     seen: BTreeSet<[u64; 4]>,
 }
 
-impl Contents {
+impl ContentChecksums {
     /// Computes the checksums of a container on the source. All of the container's threads must be stopped.
     pub(super) fn of_source(container: &Container) -> io::Result<Self> {
         Self::default().read(container)
@@ -74,14 +74,15 @@ impl Contents {
         if !has_contents(images) {
             return Ok(());
         }
-        let read = || Ok(serde_json::from_str(&bounded::text(images.join(CONTENTS_FILE))?)?);
+        let read = || Ok(serde_json::from_str(&bounded::read_to_string(images.join(CONTENTS_FILE))?)?);
         let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
-        let here = Self { sums: Checksums::default(), skipped }.read(container).map_err(VerifyError::Look)?;
+        let here =
+            Self { sums: Checksums::default(), skipped }.read(container).map_err(VerifyError::Inspect)?;
         Ok(sums.compare(&here.sums)?)
     }
 
     fn read(mut self, container: &Container) -> io::Result<Self> {
-        let mut pass = Pass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
+        let mut pass = ChecksumPass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
         for &process in &container.processes {
             pass.memory(process)?;
             pass.descriptors(process)?;
@@ -97,13 +98,13 @@ pub fn has_contents(images: &Path) -> bool {
     images.join(CONTENTS_FILE).exists()
 }
 
-impl Pass<'_> {
+impl ChecksumPass<'_> {
     fn memory(&mut self, process: Process) -> io::Result<()> {
         let (name, pid) = (format!("the memory of process {}", process.id), process.pid);
-        self.contents.sums.describe(&name, String::new())?;
+        self.contents.sums.add_item(&name, String::new())?;
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut pages = Ranges::new();
-        for mapping in parse(&bounded::text(format!("/proc/{pid}/smaps"))?) {
+        for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
             let Mapping { span, permissions, .. } = mapping;
             let is_vdso = self.side == Side::Source && may_be_old_vdso(permissions, mapping.name, span);
             if mapping.belongs_to_kernel() || is_vdso {
@@ -125,7 +126,7 @@ impl Pass<'_> {
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
         match read_pages(pid, &pages, &Ranges::new(), &mut add) {
             Ok(_) => Ok(()),
-            Err(ReadError::Process { cause, .. } | ReadError::Sink(cause)) => Err(cause),
+            Err(PageReadError::Process { cause, .. } | PageReadError::Sink(cause)) => Err(cause),
         }
     }
 
@@ -133,29 +134,29 @@ impl Pass<'_> {
     /// pages that the process has touched.
     fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
         let Mapping { span, offset, .. } = *mapping;
-        let Some(file) = self.open_nameless(&mapping.file_path(pid), offset, span.bytes())? else {
+        let Some(file) = self.open_unlinked(&mapping.file_path(pid), offset, span.bytes())? else {
             return Ok(());
         };
         self.contents.sums.add_file(name, &file, offset..offset.saturating_add(span.bytes()), span.start)
     }
 
     fn descriptors(&mut self, process: Process) -> io::Result<()> {
-        let mut fds = ProcDir::of(process.pid)?.below("fd")?.numbers()?;
+        let mut fds = ProcDir::of(process.pid)?.subdir("fd")?.numeric_entries()?;
         fds.sort_unstable();
         for fd in fds {
-            let Some(file) = self.open_nameless(&format!("/proc/{}/fd/{fd}", process.pid), 0, u64::MAX)?
+            let Some(file) = self.open_unlinked(&format!("/proc/{}/fd/{fd}", process.pid), 0, u64::MAX)?
             else {
                 continue;
             };
             let name = format!("the deleted file or memfd at descriptor {fd} of process {}", process.id);
-            self.contents.sums.describe(&name, String::new())?;
+            self.contents.sums.add_item(&name, String::new())?;
             self.contents.sums.add_file(&name, &file, 0..u64::MAX, 0)?;
         }
         Ok(())
     }
 
     /// Opens `path` if it is an unlinked regular file and the given range hasn't been read yet.
-    fn open_nameless(&mut self, path: &str, offset: u64, bytes: u64) -> io::Result<Option<File>> {
+    fn open_unlinked(&mut self, path: &str, offset: u64, bytes: u64) -> io::Result<Option<File>> {
         let found = fs::metadata(path)?;
         let is_wanted = found.is_file() && found.nlink() == 0;
         let is_new = is_wanted && self.seen.insert([found.dev(), found.ino(), offset, bytes]);

@@ -12,29 +12,29 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 
 use super::Row;
 use super::container::Container;
-use super::look::FIRST_DESCRIPTOR;
-use super::look::objects::{Holder, INPUT_IS_OPEN, events};
-use super::snapshot::{OBJECT, Snapshot, Subject};
-use checkpoint_process::inject::{InjectError, Visit, visit};
+use super::inspect::FIRST_DESCRIPTOR;
+use super::inspect::objects::{INPUT_IS_OPEN, ProcessFd, events};
+use super::snapshot::{FactSubject, OBJECT, Snapshot};
+use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
 
 /// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor refers to the
 /// same FIFO. Call this in CRIU's `post-restore` hook.
-pub(super) fn open_again(had: &Snapshot, container: &Container) {
+pub(super) fn reopen(had: &Snapshot, container: &Container) {
     let is_named =
         |subject| had.value(Row::Descriptors, subject, OBJECT).is_some_and(|path| path.starts_with('/'));
     let shared = had.facts(Row::Descriptors).filter(|fact| fact.name == FIRST_DESCRIPTOR);
     let shared: BTreeSet<&str> = shared.map(|fact| fact.value).collect();
     for fact in had.facts(Row::Queues).filter(|fact| (fact.name, fact.value) == INPUT_IS_OPEN) {
-        if let Subject::Descriptor(process, fd) = fact.subject
+        if let FactSubject::Descriptor(process, fd) = fact.subject
             && is_named(fact.subject)
-            && !shared.contains(Holder { process, fd }.to_string().as_str())
+            && !shared.contains(ProcessFd { process, fd }.to_string().as_str())
         {
             let _the_comparison_decides = replace(container, fact.subject, fd);
         }
     }
 }
 
-fn replace(container: &Container, subject: Subject, fd: i32) -> io::Result<()> {
+fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<()> {
     let old = container.fetch(subject)?;
     let (flags, was) = (fcntl_getfl(&old)?, fstat(&old)?);
     let has_ended = events(old.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
@@ -42,18 +42,22 @@ fn replace(container: &Container, subject: Subject, fd: i32) -> io::Result<()> {
         return Ok(());
     }
     let number = u64::from(fd.cast_unsigned());
-    let errand = |visit: &mut Visit, page: u64| -> Result<(), InjectError> {
+    let reopen_fifo = |visit: &mut InjectionSession, page: u64| -> Result<(), InjectError> {
         visit.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
-        let new = visit.call(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
-        let opened = visit.fetch(i32::try_from(new).unwrap_or(-1))?;
+        let new = visit.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
+        let opened = visit.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
         // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
         let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
         if is_same && fcntl_setfl(&opened, flags).is_ok() {
             let closes =
-                visit.call(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
-            visit.call(libc::SYS_dup3, [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0])?;
+                visit.syscall(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
+            visit.syscall(
+                libc::SYS_dup3,
+                [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
+            )?;
         }
-        visit.call(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
+        visit.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
     };
-    visit(container.pid_of(subject)?, |visit| visit.with_page(errand)).map_err(io::Error::other)
+    inject_syscalls(container.pid_of(subject)?, |visit| visit.with_scratch_page(reopen_fifo))
+        .map_err(io::Error::other)
 }

@@ -8,12 +8,12 @@ use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 use super::Row;
 use super::container::pidfd;
-use super::snapshot::{Fact, Snapshot, Subject};
+use super::snapshot::{Fact, FactSubject, Snapshot};
 use checkpoint_process::sys::process::control_segment;
 
 /// The non-permission bits of a segment's mode, each with its fact name and the shmctl(2) command that sets
 /// it.
-const MARKS: [(u32, &str, i32); 2] = [
+const SEGMENT_FLAGS: [(u32, &str, i32); 2] = [
     (0o2000, "the locked System V segment", libc::SHM_LOCK),
     (0o1000, "the removed System V segment", libc::IPC_RMID),
 ];
@@ -26,7 +26,7 @@ pub(super) fn enter(pid: i32) -> io::Result<()> {
 }
 
 /// Records the System V objects in the calling thread's IPC namespace.
-pub(super) fn note(into: &mut Snapshot) -> io::Result<()> {
+pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
     for table in ["shm", "sem", "msg"] {
         for line in fs::read_to_string(format!("/proc/sysvipc/{table}"))?.lines().skip(1) {
             let [key, id, mode, size, ..] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
@@ -34,9 +34,14 @@ pub(super) fn note(into: &mut Snapshot) -> io::Result<()> {
             };
             let mode = u32::from_str_radix(mode, 8).map_err(io::Error::other)?;
             let object = format!("key {key}, mode {:o}, size {size}", mode & 0o777);
-            into.note(Row::Namespaces, Subject::Container, format_args!("System V {table} {id}"), object);
-            for (_, name, _) in MARKS.iter().filter(|mark| mode & mark.0 != 0) {
-                into.note(Row::Namespaces, Subject::Container, name, id);
+            into.record(
+                Row::Namespaces,
+                FactSubject::Container,
+                format_args!("System V {table} {id}"),
+                object,
+            );
+            for (_, name, _) in SEGMENT_FLAGS.iter().filter(|mark| mode & mark.0 != 0) {
+                into.record(Row::Namespaces, FactSubject::Container, name, id);
             }
         }
     }
@@ -44,7 +49,7 @@ pub(super) fn note(into: &mut Snapshot) -> io::Result<()> {
 }
 
 /// Locks a segment or marks it for removal in the calling thread's IPC namespace. Ignores unrelated facts.
-pub(super) fn give_back(fact: &Fact<'_>) -> io::Result<()> {
-    let mark = MARKS.iter().find(|mark| mark.1 == fact.name);
+pub(super) fn reapply(fact: &Fact<'_>) -> io::Result<()> {
+    let mark = SEGMENT_FLAGS.iter().find(|mark| mark.1 == fact.name);
     mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))
 }

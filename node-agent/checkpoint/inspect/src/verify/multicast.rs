@@ -12,7 +12,7 @@ use rustix::net::netdevice::name_to_index;
 use super::Row;
 use super::container::ProcDir;
 use super::options::Socket;
-use super::snapshot::{Fact, Snapshot, Subject, words};
+use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use checkpoint_process::sys::socket;
 
 /// The size of `struct sockaddr_storage`.
@@ -26,20 +26,20 @@ const MODES: [&str; 2] = ["joined", "joined-for"];
 
 /// A multicast group on a network interface.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Group {
+pub(super) struct MulticastGroup {
     address: IpAddr,
     interface: String,
 }
 
 /// Returns all multicast groups joined in the network namespace of `pid`.
-pub(super) fn groups(pid: i32) -> io::Result<Vec<Group>> {
+pub(super) fn groups(pid: i32) -> io::Result<Vec<MulticastGroup>> {
     let dir = ProcDir::of(pid)?;
     // A kernel without multicast, or without IPv6, lacks the file.
     let [four, six] = ["net/igmp", "net/igmp6"].map(|name| dir.read(name).unwrap_or_default());
     Ok(parse(&four, &six))
 }
 
-fn parse(igmp: &str, igmp6: &str) -> Vec<Group> {
+fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
     let mut interface = "";
     let four = igmp.lines().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
@@ -48,12 +48,12 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<Group> {
             return None;
         }
         let address = Ipv4Addr::from(u32::from_str_radix(fields.next()?, 16).ok()?.to_ne_bytes());
-        Some(Group { address: address.into(), interface: interface.to_owned() })
+        Some(MulticastGroup { address: address.into(), interface: interface.to_owned() })
     });
     let six = igmp6.lines().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let interface = fields.next()?.to_owned();
-        Some(Group {
+        Some(MulticastGroup {
             address: Ipv6Addr::from(u128::from_str_radix(fields.next()?, 16).ok()?).into(),
             interface,
         })
@@ -63,21 +63,33 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<Group> {
 
 /// Records a socket's memberships, such as `239.1.2.3%eth0` with the value `joined-for 10.0.0.7`. Sources
 /// listed after `joined` are blocked.
-pub(super) fn note(socket: &Socket<'_>, subject: Subject, groups: &[Group], into: &mut Snapshot) {
+pub(super) fn record(
+    socket: &Socket<'_>,
+    subject: FactSubject,
+    groups: &[MulticastGroup],
+    into: &mut Snapshot,
+) {
     // The kernel lists the newest group first. Reverse the list, because groups are rejoined in recorded
     // order.
     for group in groups.iter().rev() {
         if let Ok(filter) = group.filter(socket.fd) {
-            into.note(Row::Multicast, subject, format_args!("{}%{}", group.address, group.interface), filter);
+            into.record(
+                Row::Multicast,
+                subject,
+                format_args!("{}%{}", group.address, group.interface),
+                filter,
+            );
         }
     }
 }
 
 /// Rejoins a socket to a multicast group and restores its source filter.
-pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
+pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     let (address, interface) = fact.name.split_once('%').ok_or_else(|| fact.malformed())?;
-    let group =
-        Group { address: address.parse().map_err(|_| fact.malformed())?, interface: interface.to_owned() };
+    let group = MulticastGroup {
+        address: address.parse().map_err(|_| fact.malformed())?,
+        interface: interface.to_owned(),
+    };
     let (mode, sources) = fact.value.split_once(' ').unwrap_or((fact.value, ""));
     let sources: Vec<IpAddr> = Fact { value: sources, ..*fact }.list()?;
     let mut request = group.request(fd)?;
@@ -88,7 +100,7 @@ pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     socket::set(fd, (group.level(), libc::MCAST_MSFILTER), &request)
 }
 
-impl Group {
+impl MulticastGroup {
     fn filter(&self, fd: BorrowedFd<'_>) -> io::Result<String> {
         let mut filter = self.request(fd)?;
         filter.extend([0, SOURCES_MAX].into_iter().flat_map(u32::to_ne_bytes));
@@ -97,7 +109,7 @@ impl Group {
         let (head, sources) = filter[REQUEST_BYTES..].split_at(8);
         let [mode, count] = [0, 1].map(|at| u32::from_ne_bytes(head.as_chunks().0[at]) as usize);
         let sources = sources.as_chunks().0.iter().take(count).map(|source| self.decode(source).to_string());
-        Ok(words([MODES[mode & 1].to_owned()].into_iter().chain(sources)))
+        Ok(join_values([MODES[mode & 1].to_owned()].into_iter().chain(sources)))
     }
 
     fn request(&self, fd: BorrowedFd<'_>) -> io::Result<Vec<u8>> {

@@ -14,12 +14,12 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
 use super::Row;
 use super::container::{Process, Side, pidfd};
-use super::snapshot::{Fact, Snapshot, Subject, words};
+use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use checkpoint_process::sys::socket;
 
 /// A socket option's name, number and default value as `int`s. An option with an empty default is always
 /// recorded.
-type Spec = (&'static str, i32, &'static [i32]);
+type OptionSpec = (&'static str, i32, &'static [i32]);
 
 const OFF: &[i32] = &[0];
 const ON: &[i32] = &[1];
@@ -36,14 +36,14 @@ const PRIVILEGED: [&str; 3] = ["SO_MARK", "SO_PRIORITY", "IP_TRANSPARENT"];
 const CONGESTION: &str = "TCP_CONGESTION";
 
 /// Socket options of one level, with a predicate for the sockets that they apply to.
-struct Group {
+struct OptionGroup {
     level: i32,
     applies: fn(&Socket<'_>) -> bool,
-    options: &'static [Spec],
+    options: &'static [OptionSpec],
 }
 
 /// The options that CRIU changes while it dumps a socket.
-const DISTURBED: Group = Group {
+const CHANGED_BY_DUMP: OptionGroup = OptionGroup {
     level: SOL_SOCKET,
     applies: |_| true,
     options: &[("SO_REUSEADDR", 2, ALWAYS), ("SO_PEEK_OFF", 42, &[-1])],
@@ -52,52 +52,52 @@ const DISTURBED: Group = Group {
 /// The recorded socket options, in the order in which they are reapplied. Order matters: setting a buffer
 /// size changes `SO_BUF_LOCK`.
 #[rustfmt::skip]
-const GROUPS: [Group; 11] = [
-    Group { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
+const GROUPS: [OptionGroup; 11] = [
+    OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
         ("IP_TOS", 1, OFF), ("IP_TTL", 2, &[64]), ("IP_MTU_DISCOVER", 10, ON), ("IP_RECVERR", 11, OFF), ("IP_FREEBIND", 15, OFF),
         ("IP_TRANSPARENT", 19, OFF), ("IP_MINTTL", 21, OFF), ("IP_BIND_ADDRESS_NO_PORT", 24, OFF), ("IP_LOCAL_PORT_RANGE", 51, OFF),
     ] },
-    Group { level: IPPROTO_IP, applies: |socket| socket.is_ip() && !socket.is_tcp(), options: &[
+    OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip() && !socket.is_tcp(), options: &[
         ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF), ("IP_PKTINFO", 8, OFF), ("IP_RECVTTL", 12, OFF),
         ("IP_RECVTOS", 13, OFF), ("IP_RECVORIGDSTADDR", 20, OFF), ("IP_CHECKSUM", 23, OFF), ("IP_RECVFRAGSIZE", 25, OFF),
         ("IP_RECVERR_RFC4884", 26, OFF), ("IP_MULTICAST_IF", 32, OFF), ("IP_MULTICAST_TTL", 33, ON), ("IP_MULTICAST_LOOP", 34, ON),
         ("IP_MULTICAST_ALL", 49, ALWAYS), ("IP_UNICAST_IF", 50, OFF),
     ] },
-    Group { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6, options: &[
+    OptionGroup { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6, options: &[
         ("IPV6_UNICAST_HOPS", 16, &[64]), ("IPV6_MTU_DISCOVER", 23, ON), ("IPV6_RECVERR", 25, OFF), ("IPV6_V6ONLY", 26, OFF),
         ("IPV6_TCLASS", 67, OFF), ("IPV6_MINHOPCOUNT", 73, OFF),
     ] },
-    Group { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6 && !socket.is_tcp(), options: &[
+    OptionGroup { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6 && !socket.is_tcp(), options: &[
         ("IPV6_FLOWINFO", 11, OFF), ("IPV6_MULTICAST_IF", 17, OFF), ("IPV6_MULTICAST_HOPS", 18, ON), ("IPV6_MULTICAST_LOOP", 19, ON),
         ("IPV6_MULTICAST_ALL", 29, ON), ("IPV6_RECVPKTINFO", 49, OFF), ("IPV6_RECVHOPLIMIT", 51, OFF), ("IPV6_RECVHOPOPTS", 53, OFF),
         ("IPV6_RECVRTHDR", 56, OFF), ("IPV6_RECVDSTOPTS", 58, OFF), ("IPV6_RECVPATHMTU", 60, OFF), ("IPV6_DONTFRAG", 62, OFF),
         ("IPV6_RECVTCLASS", 66, OFF), ("IPV6_RECVORIGDSTADDR", 74, OFF), ("IPV6_UNICAST_IF", 76, OFF), ("IPV6_RECVFRAGSIZE", 77, OFF),
     ] },
-    Group { level: IPPROTO_TCP, applies: |socket| socket.is_tcp(), options: &[
+    OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp(), options: &[
         ("TCP_NODELAY", 1, OFF), ("TCP_CORK", 3, OFF), ("TCP_KEEPIDLE", 4, &[7200]), ("TCP_KEEPINTVL", 5, &[75]),
         ("TCP_KEEPCNT", 6, &[9]), ("TCP_SYNCNT", 7, &[6]), ("TCP_LINGER2", 8, &[60]), ("TCP_THIN_LINEAR_TIMEOUTS", 16, OFF),
         ("TCP_USER_TIMEOUT", 18, OFF), ("TCP_NOTSENT_LOWAT", 25, OFF), ("TCP_INQ", 36, OFF), ("TCP_TX_DELAY", 37, OFF),
         ("TCP_RTO_MAX_MS", 44, &[120_000]), ("TCP_RTO_MIN_US", 45, &[200_000]), ("TCP_DELACK_MAX_US", 46, &[200_000]),
     ] },
     // Listeners only: on a connection, the kernel changes these options or they have already taken effect.
-    Group { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
+    OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
         ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF), ("TCP_FASTOPEN", 23, OFF),
         ("TCP_SAVE_SYN", 27, OFF), ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
     ] },
-    Group { level: IPPROTO_UDP, applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP, options: &[
+    OptionGroup { level: IPPROTO_UDP, applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP, options: &[
         ("UDP_CORK", 1, OFF), ("UDP_NO_CHECK6_TX", 101, OFF), ("UDP_NO_CHECK6_RX", 102, OFF), ("UDP_SEGMENT", 103, OFF),
         ("UDP_GRO", 104, OFF),
     ] },
-    Group { level: SOL_NETLINK, applies: |socket| socket.family == libc::AF_NETLINK, options: &[
+    OptionGroup { level: SOL_NETLINK, applies: |socket| socket.family == libc::AF_NETLINK, options: &[
         ("NETLINK_PKTINFO", 3, OFF), ("NETLINK_BROADCAST_ERROR", 4, OFF), ("NETLINK_NO_ENOBUFS", 5, OFF),
         ("NETLINK_CAP_ACK", 10, OFF), ("NETLINK_EXT_ACK", 11, OFF), ("NETLINK_GET_STRICT_CHK", 12, OFF),
     ] },
-    Group { level: SOL_SOCKET, applies: |socket| socket.family == libc::AF_UNIX, options: &[
+    OptionGroup { level: SOL_SOCKET, applies: |socket| socket.family == libc::AF_UNIX, options: &[
         ("SO_PASSCRED", 16, OFF), ("SO_PASSSEC", 34, OFF), ("SO_PASSPIDFD", 76, OFF), ("SO_PASSRIGHTS", 83, ON),
     ] },
     // TCP autotunes its buffer sizes.
-    Group { level: SOL_SOCKET, applies: |socket| !socket.is_tcp(), options: &[("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS)] },
-    Group { level: SOL_SOCKET, applies: |_| true, options: &[
+    OptionGroup { level: SOL_SOCKET, applies: |socket| !socket.is_tcp(), options: &[("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS)] },
+    OptionGroup { level: SOL_SOCKET, applies: |_| true, options: &[
         ("SO_DONTROUTE", 5, OFF), ("SO_BROADCAST", 6, OFF), ("SO_KEEPALIVE", 9, OFF), ("SO_OOBINLINE", 10, OFF),
         ("SO_NO_CHECK", 11, OFF), ("SO_PRIORITY", 12, OFF), ("SO_LINGER", 13, &[0; 2]), ("SO_REUSEPORT", 15, ALWAYS),
         ("SO_RCVLOWAT", 18, ON), ("SO_RCVTIMEO", 20, &[0; 4]), ("SO_SNDTIMEO", 21, &[0; 4]), ("SO_TIMESTAMP", 29, OFF),
@@ -142,46 +142,46 @@ impl<'a> Socket<'a> {
 }
 
 /// Records the socket options that CRIU's dump will change, for each socket among `fds`.
-pub(super) fn note_disturbed(process: Process, fds: &[i32], into: &mut Snapshot) -> io::Result<()> {
+pub(super) fn record_changed_by_dump(process: Process, fds: &[i32], into: &mut Snapshot) -> io::Result<()> {
     let pidfd = pidfd(process.pid)?;
     for &fd in fds {
         let duplicate = pidfd_getfd(&pidfd, fd, PidfdGetfdFlags::empty())?;
-        note_group(duplicate.as_fd(), &DISTURBED, Subject::Descriptor(process.id, fd), into);
+        record_group(duplicate.as_fd(), &CHANGED_BY_DUMP, FactSubject::Descriptor(process.id, fd), into);
     }
     Ok(())
 }
 
 /// Records the options of a socket that CRIU's dump leaves unchanged.
-pub(super) fn note(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapshot) {
-    static NODES_CONGESTION: LazyLock<String> =
+pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut Snapshot) {
+    static DEFAULT_CONGESTION: LazyLock<String> =
         LazyLock::new(|| fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default());
     for group in GROUPS.iter().filter(|group| (group.applies)(socket)) {
-        note_group(socket.fd, group, subject, into);
+        record_group(socket.fd, group, subject, into);
     }
     // A socket that uses the source node's default algorithm didn't choose one, and gets the target's
     // default.
     if let Ok(algorithm) = tcp_congestion(socket.fd)
-        && (side == Side::Target || algorithm != NODES_CONGESTION.trim())
+        && (side == Side::Target || algorithm != DEFAULT_CONGESTION.trim())
     {
-        into.note(Row::SocketOptions, subject, CONGESTION, algorithm);
+        into.record(Row::SocketOptions, subject, CONGESTION, algorithm);
     }
 }
 
-fn note_group(fd: BorrowedFd<'_>, group: &Group, subject: Subject, into: &mut Snapshot) {
+fn record_group(fd: BorrowedFd<'_>, group: &OptionGroup, subject: FactSubject, into: &mut Snapshot) {
     for &spec @ (name, _, usual) in group.options {
         // An error means that the socket or the kernel doesn't support the option.
         if let Some(value) = read(fd, group.level, spec).ok().filter(|value| value != usual) {
-            into.note(Row::SocketOptions, subject, name, words(value));
+            into.record(Row::SocketOptions, subject, name, join_values(value));
         }
     }
 }
 
 /// Reapplies a socket option, unless CRIU has already restored it.
-pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
+pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     if fact.name == CONGESTION {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
-    let mut all = [&DISTURBED].into_iter().chain(&GROUPS);
+    let mut all = [&CHANGED_BY_DUMP].into_iter().chain(&GROUPS);
     let found =
         all.find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?)));
     let ((level, spec), wanted) = (found.ok_or_else(|| fact.malformed())?, fact.list::<i32>()?);
@@ -191,7 +191,7 @@ pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     socket::set(fd, (level, spec.1), &wanted.into_iter().flat_map(i32::to_ne_bytes).collect::<Vec<_>>())
 }
 
-fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): Spec) -> io::Result<Vec<i32>> {
+fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): OptionSpec) -> io::Result<Vec<i32>> {
     let bytes = &mut [0; VALUE_BYTES_MAX][..size_of_val(usual).max(size_of::<i32>())];
     socket::get(fd, (level, number), bytes)?;
     let mut value: Vec<i32> = bytes.as_chunks().0.iter().copied().map(i32::from_ne_bytes).collect();
@@ -216,12 +216,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_new_socket_only_those_options_are_noted_that_always_are() {
+    fn default_options_are_not_recorded() {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         for family in [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6] {
             for kind in [SocketType::STREAM, SocketType::DGRAM] {
                 let (fd, mut noted) = (socket(family, kind, None).unwrap(), Snapshot::default());
-                note(&Socket::of(fd.as_fd()).unwrap(), Subject::Container, Side::Source, &mut noted);
+                record(&Socket::of(fd.as_fd()).unwrap(), FactSubject::Container, Side::Source, &mut noted);
                 let always = ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
                 assert!(noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)), "{noted:?}");
                 assert!(noted.facts(Row::SocketOptions).next().is_some());

@@ -16,12 +16,12 @@ use std::path::PathBuf;
 
 use super::Row;
 use super::container::Container;
-use super::look::sockets::BACKLOG;
+use super::inspect::sockets::BACKLOG;
 use super::options::Socket;
-use super::snapshot::{Fact, Snapshot, Subject, words};
-use checkpoint_process::inject::{Visit, visit};
+use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
+use checkpoint_process::inject::{InjectionSession, inject_syscalls};
 use checkpoint_process::sys::socket;
-use dray_linux::bpf::{self, step};
+use dray_linux::bpf::{self, insn};
 
 const PEER: &str = "the peer (process, user, group)";
 const LISTENER: &str = "the listener (user, group)";
@@ -31,17 +31,17 @@ const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
 /// `struct ucred`, with IDs as seen inside the container.
 type Credentials = [u32; 3];
 
-pub(super) fn note(
+pub(super) fn record(
     socket: &Socket<'_>,
-    subject: Subject,
+    subject: FactSubject,
     container: &Container,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     match credentials(socket.fd, container)? {
         Some([_, user, group]) if socket.listens => {
-            into.note(Row::Peers, subject, LISTENER, words([user, group]))
+            into.record(Row::Peers, subject, LISTENER, join_values([user, group]))
         }
-        Some(peer) => into.note(Row::Peers, subject, PEER, words(peer)),
+        Some(peer) => into.record(Row::Peers, subject, PEER, join_values(peer)),
         None => {}
     }
     Ok(())
@@ -49,9 +49,10 @@ pub(super) fn note(
 
 /// Makes each process call `listen` again on its listeners, as the user that originally called it. The
 /// processes must still have all capabilities, as they do in CRIU's `post-restore` hook.
-pub(super) fn listen_again(had: &Snapshot, container: &Container) -> io::Result<()> {
+pub(super) fn restore_listener_credentials(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
-        let (Subject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?) else {
+        let (FactSubject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?)
+        else {
             continue;
         };
         if [user, group] == [0, 0] {
@@ -66,22 +67,28 @@ pub(super) fn listen_again(had: &Snapshot, container: &Container) -> io::Result<
             (libc::SYS_setresuid, [!0, 0, !0]),
             (libc::SYS_setresgid, [!0, 0, !0]),
         ];
-        let errand = |visit: &mut Visit| {
-            calls.into_iter().try_for_each(|(call, [a, b, c])| visit.call(call, [a, b, c, 0, 0, 0]).map(drop))
+        let relisten = |visit: &mut InjectionSession| {
+            calls
+                .into_iter()
+                .try_for_each(|(call, [a, b, c])| visit.syscall(call, [a, b, c, 0, 0, 0]).map(drop))
         };
-        visit(container.pid_of(fact.subject)?, errand).map_err(io::Error::other)?;
+        inject_syscalls(container.pid_of(fact.subject)?, relisten).map_err(io::Error::other)?;
     }
     Ok(())
 }
 
 /// Makes `SO_PEERCRED` on each Unix connection return the original peer credentials.
-pub(super) fn answer_as_before(had: &Snapshot, container: &Container, cgroups: &[PathBuf]) -> io::Result<()> {
-    let mut answers = None;
+pub(super) fn restore_peer_credentials(
+    had: &Snapshot,
+    container: &Container,
+    cgroups: &[PathBuf],
+) -> io::Result<()> {
+    let mut overrides = None;
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == PEER) {
         let (socket, peer) = (container.fetch(fact.subject)?, fact.numbers()?);
         if credentials(socket.as_fd(), container)? != Some(peer) {
-            let map = answers.take().map_or_else(|| install(cgroups), Ok)?;
-            bpf::store(answers.insert(map).as_fd(), socket.as_fd(), &peer)?;
+            let map = overrides.take().map_or_else(|| install(cgroups), Ok)?;
+            bpf::store(overrides.insert(map).as_fd(), socket.as_fd(), &peer)?;
         }
     }
     Ok(())
@@ -109,17 +116,20 @@ fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Opti
 /// the credential overrides.
 fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
     let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
-    let lacking =
-        || io::Error::other("restoring Unix socket peer credentials requires cgroup v2, which is not mounted on this node");
-    let (cgroup, answers) = (File::open(unified.ok_or_else(lacking)?)?, bpf::socket_storage()?);
-    bpf::answer_getsockopt(cgroup.as_fd(), &program(answers.as_raw_fd()))?;
-    Ok(answers)
+    let lacking = || {
+        io::Error::other(
+            "restoring Unix socket peer credentials requires cgroup v2, which is not mounted on this node",
+        )
+    };
+    let (cgroup, overrides) = (File::open(unified.ok_or_else(lacking)?)?, bpf::socket_storage()?);
+    bpf::attach_getsockopt_hook(cgroup.as_fd(), &program(overrides.as_raw_fd()))?;
+    Ok(overrides)
 }
 
 /// Builds the getsockopt(2) hook, which runs after the kernel's own handler
 /// (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`, `optval`, `optval_end`)
 /// and three integers (`level`, `optname`, `optlen`).
-fn program(answers: i32) -> Vec<u64> {
+fn program(overrides: i32) -> Vec<u64> {
     use bpf::code::{
         ADD, CALL, EXIT, IF_ABOVE, IF_EQUAL, IF_UNEQUAL, LOAD, LOAD_INT, MAP, MOVE, SET, STORE_INT,
     };
@@ -128,30 +138,30 @@ fn program(answers: i32) -> Vec<u64> {
     const SO_PEERPIDFD: i32 = 77;
     // Setting `optlen` to zero keeps the kernel's result.
     let pass =
-        [step(SET, 0, 0, 0, 0), step(STORE_INT, 6, 0, 32, 0), step(SET, 0, 0, 0, 1), step(EXIT, 0, 0, 0, 0)];
-    let refuse = [step(SET, 0, 0, 0, 0), step(EXIT, 0, 0, 0, 0)];
-    let copy = |at| [step(LOAD_INT, 1, 0, at, 0), step(STORE_INT, 2, 1, at, 0)];
+        [insn(SET, 0, 0, 0, 0), insn(STORE_INT, 6, 0, 32, 0), insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)];
+    let refuse = [insn(SET, 0, 0, 0, 0), insn(EXIT, 0, 0, 0, 0)];
+    let copy = |at| [insn(LOAD_INT, 1, 0, at, 0), insn(STORE_INT, 2, 1, at, 0)];
     [
         // Pass unless the option queries the peer.
-        &[step(MOVE, 6, 1, 0, 0), step(LOAD_INT, 2, 6, 24, 0), step(LOAD_INT, 7, 6, 28, 0)][..],
-        &[step(IF_UNEQUAL, 2, 0, 3, libc::SOL_SOCKET), step(IF_EQUAL, 7, 0, 6, libc::SO_PEERCRED)],
-        &[step(IF_EQUAL, 7, 0, 5, SO_PEERGROUPS), step(IF_EQUAL, 7, 0, 4, SO_PEERPIDFD)],
+        &[insn(MOVE, 6, 1, 0, 0), insn(LOAD_INT, 2, 6, 24, 0), insn(LOAD_INT, 7, 6, 28, 0)][..],
+        &[insn(IF_UNEQUAL, 2, 0, 3, libc::SOL_SOCKET), insn(IF_EQUAL, 7, 0, 6, libc::SO_PEERCRED)],
+        &[insn(IF_EQUAL, 7, 0, 5, SO_PEERGROUPS), insn(IF_EQUAL, 7, 0, 4, SO_PEERPIDFD)],
         &pass,
         // Pass unless the socket has an override.
         &[
-            step(MAP, 1, 1, 0, answers),
+            insn(MAP, 1, 1, 0, overrides),
             0,
-            step(LOAD, 2, 6, 0, 0),
-            step(SET, 3, 0, 0, 0),
-            step(SET, 4, 0, 0, 0),
+            insn(LOAD, 2, 6, 0, 0),
+            insn(SET, 3, 0, 0, 0),
+            insn(SET, 4, 0, 0, 0),
         ],
-        &[step(CALL, 0, 0, 0, SOCKET_STORAGE_GET), step(IF_UNEQUAL, 0, 0, 4, 0)],
+        &[insn(CALL, 0, 0, 0, SOCKET_STORAGE_GET), insn(IF_UNEQUAL, 0, 0, 4, 0)],
         &pass,
         // Refuse unless the option is `SO_PEERCRED` and the buffer fits the whole result.
-        &[step(LOAD, 2, 6, 8, 0), step(LOAD, 3, 6, 16, 0), step(MOVE, 4, 2, 0, 0), step(ADD, 4, 0, 0, 12)],
-        &[step(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), step(IF_ABOVE, 4, 3, 8, 0)],
+        &[insn(LOAD, 2, 6, 8, 0), insn(LOAD, 3, 6, 16, 0), insn(MOVE, 4, 2, 0, 0), insn(ADD, 4, 0, 0, 12)],
+        &[insn(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), insn(IF_ABOVE, 4, 3, 8, 0)],
         &[copy(0), copy(4), copy(8)].concat(),
-        &[step(SET, 0, 0, 0, 1), step(EXIT, 0, 0, 0, 0)],
+        &[insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)],
         &refuse,
     ]
     .concat()

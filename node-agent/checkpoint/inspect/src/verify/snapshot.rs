@@ -14,7 +14,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::Row;
-use crate::guard::Tightened;
+use crate::validation::AddedRestriction;
 
 /// The names of the facts that hold a thread's name and a descriptor's target.
 pub(super) const NAME: &str = "name";
@@ -26,7 +26,7 @@ const SHOWN_CHARACTERS_MAX: usize = 100;
 /// The entity that a fact describes. The first number in each variant is the PID inside the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Subject {
+pub(super) enum FactSubject {
     Container,
     Process(u32),
     Thread(u32, u32),
@@ -36,7 +36,7 @@ pub(super) enum Subject {
 /// One named property of a container, process, thread or descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fact<'a> {
-    pub(super) subject: Subject,
+    pub(super) subject: FactSubject,
     pub(super) name: &'a str,
     pub(super) value: &'a str,
 }
@@ -45,7 +45,7 @@ pub(super) struct Fact<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Difference<'a> {
     pub(super) row: Row,
-    pub(super) subject: Subject,
+    pub(super) subject: FactSubject,
     name: &'a str,
     was: &'a str,
     is: Option<&'a str>,
@@ -54,11 +54,11 @@ pub(super) struct Difference<'a> {
 /// All facts about a container. Facts are stored as lines of tab-separated name and value, so that a thousand
 /// equal facts take one string comparison.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Snapshot(BTreeMap<(Row, Subject), String>);
+pub(super) struct Snapshot(BTreeMap<(Row, FactSubject), String>);
 
 impl Snapshot {
     /// Adds a fact. Neither `name` nor `value` may contain a newline, and `name` must not contain a tab.
-    pub(super) fn note(&mut self, row: Row, subject: Subject, name: impl Display, value: impl Display) {
+    pub(super) fn record(&mut self, row: Row, subject: FactSubject, name: impl Display, value: impl Display) {
         let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
     }
 
@@ -70,7 +70,8 @@ impl Snapshot {
 
     /// Returns the facts in one category.
     pub(super) fn facts(&self, row: Row) -> impl Iterator<Item = Fact<'_>> {
-        let entries = self.0.range((row, Subject::Container)..).take_while(move |((of, _), _)| *of == row);
+        let entries =
+            self.0.range((row, FactSubject::Container)..).take_while(move |((of, _), _)| *of == row);
         entries.flat_map(|(&(_, subject), lines)| {
             pairs(lines).map(move |(name, value)| Fact { subject, name, value })
         })
@@ -81,13 +82,13 @@ impl Snapshot {
         Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
     }
 
-    pub(super) fn value(&self, row: Row, subject: Subject, name: &str) -> Option<&str> {
+    pub(super) fn value(&self, row: Row, subject: FactSubject, name: &str) -> Option<&str> {
         pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
     }
 
     /// Returns the facts that are missing from `other`. Extra facts in `other` are ignored; where extras
     /// matter, a count is recorded as its own fact.
-    pub(super) fn lacking_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
+    pub(super) fn missing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
         let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
         both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
             let (had, has): (BTreeSet<_>, BTreeSet<_>) = (pairs(had).collect(), pairs(has).collect());
@@ -102,21 +103,22 @@ impl Snapshot {
     /// `socket options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
     pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
         let Difference { row, subject, name, was, is } = *difference;
-        let said = |row, subject, name| shown(self.value(row, subject, name).unwrap_or("?"));
-        let process = |id| format!("process {id} ({})", said(Row::Names, Subject::Thread(id, id), NAME));
+        let lookup = |row, subject, name| sanitize(self.value(row, subject, name).unwrap_or("?"));
+        let process =
+            |id| format!("process {id} ({})", lookup(Row::Names, FactSubject::Thread(id, id), NAME));
         let who = match subject {
-            Subject::Container => "the container".to_owned(),
-            Subject::Thread(id, thread) if thread != id => format!("{}, thread {thread}", process(id)),
-            Subject::Process(id) | Subject::Thread(id, _) => process(id),
-            Subject::Descriptor(id, fd) => {
-                format!("{}, descriptor {fd} ({})", process(id), said(Row::Descriptors, subject, OBJECT))
+            FactSubject::Container => "the container".to_owned(),
+            FactSubject::Thread(id, thread) if thread != id => format!("{}, thread {thread}", process(id)),
+            FactSubject::Process(id) | FactSubject::Thread(id, _) => process(id),
+            FactSubject::Descriptor(id, fd) => {
+                format!("{}, descriptor {fd} ({})", process(id), lookup(Row::Descriptors, subject, OBJECT))
             }
         };
         format!(
             "{row} of {who}: {} was {} and would be {}",
-            shown(name),
-            shown(was),
-            shown(is.unwrap_or("lost"))
+            sanitize(name),
+            sanitize(was),
+            sanitize(is.unwrap_or("lost"))
         )
     }
 
@@ -147,13 +149,13 @@ impl Difference<'_> {
     }
 
     /// Returns whether image validation caused this difference deliberately by adding `restriction`.
-    pub(super) fn is_due_to(&self, restriction: &Tightened) -> bool {
+    pub(super) fn is_due_to(&self, restriction: &AddedRestriction) -> bool {
         let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
         match restriction {
-            Tightened::Filter => {
+            AddedRestriction::SeccompFilter => {
                 self.name == "Seccomp_filters" && matches!(numbers(), [Some(was), Some(is)] if is > was)
             }
-            Tightened::Covered(_) => false,
+            AddedRestriction::MaskedOrReadOnly(_) => false,
         }
     }
 }
@@ -170,12 +172,16 @@ impl Fact<'_> {
     }
 
     pub(super) fn malformed(&self) -> io::Error {
-        io::Error::other(format!("invalid snapshot value for {}: {}", shown(self.name), shown(self.value)))
+        io::Error::other(format!(
+            "invalid snapshot value for {}: {}",
+            sanitize(self.name),
+            sanitize(self.value)
+        ))
     }
 }
 
 /// Joins values with spaces to form one fact value.
-pub(super) fn words<T: Display>(values: impl IntoIterator<Item = T>) -> String {
+pub(super) fn join_values<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
 }
 
@@ -183,7 +189,7 @@ fn pairs(lines: &str) -> impl Iterator<Item = (&str, &str)> {
     lines.lines().filter_map(|line| line.split_once('\t'))
 }
 
-fn shown(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let text = if text.is_empty() { "empty" } else { text };
     text.chars().take(SHOWN_CHARACTERS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
@@ -193,31 +199,31 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(had: &[(&str, &str)], has: &[(&str, &str)], said: &[&str]) {
+    fn check(had: &[(&str, &str)], has: &[(&str, &str)], expected: &[&str]) {
         let [had, has] = [had, has].map(|facts| {
             let mut snapshot = Snapshot::default();
-            snapshot.note(Row::Names, Subject::Thread(7, 7), NAME, "db");
+            snapshot.record(Row::Names, FactSubject::Thread(7, 7), NAME, "db");
             facts
                 .iter()
-                .for_each(|(name, value)| snapshot.note(Row::Limits, Subject::Process(7), name, value));
+                .for_each(|(name, value)| snapshot.record(Row::Limits, FactSubject::Process(7), name, value));
             snapshot
         });
-        let found: Vec<_> = had.lacking_in(&has).map(|difference| had.describe(&difference)).collect();
-        let wanted: Vec<_> = said.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
+        let found: Vec<_> = had.missing_from(&has).map(|difference| had.describe(&difference)).collect();
+        let wanted: Vec<_> = expected.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
         assert_eq!(found, wanted);
     }
 
     #[test]
-    fn a_timeout_may_become_longer_by_a_tick() {
+    fn timeout_may_round_up_by_one_tick() {
         let (row, subject, name, was) =
-            (Row::SocketOptions, Subject::Container, "SO_RCVTIMEO", "0 0 999000 0");
+            (Row::SocketOptions, FactSubject::Container, "SO_RCVTIMEO", "0 0 999000 0");
         let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
         let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
         assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);
     }
 
     #[test]
-    fn what_is_lost_or_changed_is_named() {
+    fn describes_lost_and_changed_facts() {
         check(&[("a", "1"), ("b", "2")], &[("b", "2"), ("c", "3"), ("a", "1")], &[]);
         check(&[("a", "1")], &[], &["a was 1 and would be lost"]);
         check(&[("a", "1"), ("a", "2")], &[("a", "1"), ("a", "3")], &["a was 2 and would be 3"]);

@@ -17,11 +17,11 @@ use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
 
 use super::Row;
 use super::container::{Container, ProcDir};
-use super::look::namespaces::directory;
-use super::snapshot::{Fact, Snapshot, Subject};
+use super::inspect::namespaces::directory;
+use super::snapshot::{Fact, FactSubject, Snapshot};
 use checkpoint_criu::image::MAGIC_BYTES;
-use checkpoint_criu::wire::{self, Malformed, Message};
-use checkpoint_process::inject::{Visit, visit};
+use checkpoint_criu::wire::{self, MalformedMessage, RawMessage};
+use checkpoint_process::inject::{InjectionSession, inject_syscalls};
 use checkpoint_process::ranges::PAGE_BYTES;
 use checkpoint_process::sys::socket;
 
@@ -33,11 +33,11 @@ const FILE_UNIX: u32 = 16;
 const UNIX_INODE: u32 = 2;
 const UNIX_DELETED: u32 = 15;
 
-pub(super) fn note(socket: BorrowedFd<'_>, subject: Subject, init: i32, into: &mut Snapshot) {
+pub(super) fn record(socket: BorrowedFd<'_>, subject: FactSubject, init: i32, into: &mut Snapshot) {
     // An abstract socket has no file.
     if let Ok((path, names)) = file(socket, init) {
-        into.note(Row::Sockets, subject, FILE, path);
-        into.note(Row::Sockets, subject, "the number of its file's names", names);
+        into.record(Row::Sockets, subject, FILE, path);
+        into.record(Row::Sockets, subject, "the number of its file's names", names);
     }
 }
 
@@ -61,10 +61,13 @@ pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> io::Result<()> 
     let image = fs::read(images.join(IMAGE))?;
     let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
     let files: Result<Vec<_>, _> = wire::entries(body).map(|file| undeleted(file?, inodes)).collect();
-    fs::write(images.join(IMAGE), [magic, &wire::body(&files.map_err(io::Error::other)?)].concat())
+    fs::write(images.join(IMAGE), [magic, &wire::encode_body(&files.map_err(io::Error::other)?)].concat())
 }
 
-fn undeleted<'a>(mut file: Message<'a>, inodes: &BTreeSet<u64>) -> Result<Message<'a>, Malformed> {
+fn undeleted<'a>(
+    mut file: RawMessage<'a>,
+    inodes: &BTreeSet<u64>,
+) -> Result<RawMessage<'a>, MalformedMessage> {
     let socket = file.messages(FILE_UNIX).next().transpose()?;
     if let Some(mut socket) = socket
         && inodes.contains(&socket.long(UNIX_INODE)?)
@@ -78,7 +81,7 @@ fn undeleted<'a>(mut file: Message<'a>, inodes: &BTreeSet<u64>) -> Result<Messag
 
 /// Makes the init process rename socket files to their original paths. Other processes may have changed their
 /// root directory.
-pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<()> {
+pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in named(had) {
         let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };
         if bound == fact.value {
@@ -89,11 +92,11 @@ pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<
         if both.contains('\\') || both.len() as u64 > PAGE_BYTES {
             return Err(fact.malformed());
         }
-        let rename = |visit: &mut Visit, page: u64| {
+        let rename = |visit: &mut InjectionSession, page: u64| {
             visit.write(page, both.as_bytes())?;
-            visit.call(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
+            visit.syscall(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
         };
-        visit(container.init, |visit| visit.with_page(rename)).map_err(|error| {
+        inject_syscalls(container.init, |visit| visit.with_scratch_page(rename)).map_err(|error| {
             io::Error::other(format!(
                 "failed to rename socket {bound} to {:?}: {}",
                 fact.value,

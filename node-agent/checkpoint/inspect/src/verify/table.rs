@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The component that restores a category of state on the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Carrier {
+enum RestoredBy {
     Criu,
     Dray,
     /// CRIU restores part of the state, and Dray restores the rest.
@@ -27,7 +27,7 @@ macro_rules! compared {
             $(#[doc = $what] $row,)*
         }
 
-        const COMPARED: &[(Row, &str, Carrier, &str)] = &[$((Row::$row, $name, Carrier::$carrier, $what),)*];
+        const COMPARED: &[(Row, &str, RestoredBy, &str)] = &[$((Row::$row, $name, RestoredBy::$carrier, $what),)*];
     };
 }
 
@@ -59,7 +59,7 @@ compared! {
 }
 
 /// State that is migrated but not compared, with the reason.
-const TRUSTED: &[(&str, &str)] = &[
+const NOT_COMPARED: &[(&str, &str)] = &[
     (
         "The contents of memory, files and queues",
         "Reading them twice would make the freeze time proportional to the task's size. [`verify: contents`](#verifying-contents) compares memory, files and volumes",
@@ -72,12 +72,15 @@ const TRUSTED: &[(&str, &str)] = &[
         "Securebits, subreapers, the parent-death signal, `SIGIO` owners",
         "CRIU restores them. `/proc` doesn't show them",
     ),
-    ("Clocks and the next expiration of timers", "CRIU restores them. They advance between the inspections on the source and the target"),
+    (
+        "Clocks and the next expiration of timers",
+        "CRIU restores them. They advance between the inspections on the source and the target",
+    ),
 ];
 
 /// Kernel features that are disabled because they can't be migrated safely. Their system calls fail with
 /// `ENOSYS`, as on an older kernel.
-const NOT_OFFERED: &[(&str, &str)] = &[
+const DISABLED_FEATURES: &[(&str, &str)] = &[
     ("Landlock", "`landlock_create_ruleset`, `landlock_add_rule`, `landlock_restrict_self`"),
     ("Sealed mappings and protection keys", "`mseal`, `pkey_alloc`, `pkey_free`, `pkey_mprotect`"),
     (
@@ -175,15 +178,15 @@ pub fn markdown() -> String {
             .to_owned();
     for (_, name, carrier, what) in COMPARED {
         let carrier = match carrier {
-            Carrier::Criu => "CRIU",
-            Carrier::Dray => "Dray",
-            Carrier::Both => "CRIU and Dray",
+            RestoredBy::Criu => "CRIU",
+            RestoredBy::Dray => "Dray",
+            RestoredBy::Both => "CRIU and Dray",
         };
         text += &format!("| {name} | {what} | {carrier} |\n");
     }
     for (title, column, rows) in [
-        ("Carried, but not compared", "reason", TRUSTED),
-        ("Disabled kernel features", "calls that fail with `ENOSYS`", NOT_OFFERED),
+        ("Carried, but not compared", "reason", NOT_COMPARED),
+        ("Disabled kernel features", "calls that fail with `ENOSYS`", DISABLED_FEATURES),
         ("What a migration changes", "effect", CHANGES),
     ] {
         text += &format!("\n### {title}\n\n| what | {column} |\n| --- | --- |\n");
@@ -198,7 +201,7 @@ mod tests {
     const END: &str = "<!-- End of what is made. -->";
 
     #[test]
-    fn the_documentation_has_this_table() {
+    fn compatibility_doc_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/compatibility.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, after) = (page.split_once(BEGIN).unwrap().0, page.split_once(END).unwrap().1);

@@ -12,8 +12,8 @@ use rustix::event::PollFlags;
 
 use super::Row;
 use super::container::Side;
-use super::look::objects::events;
-use super::snapshot::{Fact, Snapshot, Subject};
+use super::inspect::objects::events;
+use super::snapshot::{Fact, FactSubject, Snapshot};
 use checkpoint_process::sys::timer::{self, NEVER};
 
 const STATE: &str = "the timer";
@@ -23,10 +23,10 @@ const DISARMED: &str = "disarmed";
 /// Maximum delay between a timer's deadline and the expiration becoming readable.
 const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
 
-pub(super) fn note(
+pub(super) fn record(
     fd: &OwnedFd,
     is_absolute: bool,
-    (subject, side): (Subject, Side),
+    (subject, side): (FactSubject, Side),
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let [interval, left] = timer::get(fd.as_fd())?;
@@ -35,19 +35,19 @@ pub(super) fn note(
     }
     let wait = if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
     if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
-        into.note(Row::Timers, subject, STATE, DISARMED);
+        into.record(Row::Timers, subject, STATE, DISARMED);
     } else if interval != NEVER {
-        into.note(Row::Timers, subject, STATE, REPEATING);
+        into.record(Row::Timers, subject, STATE, REPEATING);
     }
     Ok(())
 }
 
-/// Returns whether [`give_back`] handles this fact.
-pub(super) fn is_carried(fact: &Fact<'_>) -> bool {
+/// Returns whether [`reapply`] handles this fact.
+pub(super) fn can_reapply(fact: &Fact<'_>) -> bool {
     fact.name == STATE
 }
 
-pub(super) fn give_back(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {
+pub(super) fn reapply(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {
     let [interval, left] = timer::get(fd.as_fd())?;
     if fact.value == DISARMED {
         return timer::set(fd.as_fd(), libc::TFD_TIMER_ABSTIME, [interval, NEVER]);

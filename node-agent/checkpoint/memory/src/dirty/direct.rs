@@ -6,12 +6,12 @@
 //! never reported. (Pinned pages keep their soft-dirty bits, as far as the kernel can detect the pin.)
 //!
 //! Each scan of such a process therefore rechecks the pages that earlier scans found dirty, up to and
-//! including the first scan that starts [`UNDER_WAY`] later, when the read must have completed. The scan of
+//! including the first scan that starts [`DIRECT_READ_MAX`] later, when the read must have completed. The scan of
 //! the frozen process rechecks them too, because freezing waits for in-flight reads. The very first scan
 //! finds all pages dirty, so it is followed by a wait for in-flight reads instead.
 //!
 //! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
-//! ([`super::sums`]).
+//! ([`super::page_checksums`]).
 //!
 //! Limitation: nothing waits for an aio request that is in flight when its process is frozen.
 
@@ -24,15 +24,15 @@ use checkpoint_process::bounded;
 use checkpoint_process::ranges::Ranges;
 
 /// The longest that a direct I/O read is expected to take.
-pub(super) const UNDER_WAY: Duration = Duration::from_secs(2);
+pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
 
 /// Scans within this window are merged into one entry, because there may be a hundred scans per
-/// [`UNDER_WAY`].
-const TOGETHER: Duration = Duration::from_millis(250);
+/// [`DIRECT_READ_MAX`].
+const MERGE_WINDOW: Duration = Duration::from_millis(250);
 
-/// The dirty pages found by the scans within one [`TOGETHER`].
+/// The dirty pages found by the scans within one [`MERGE_WINDOW`].
 #[derive(Debug)]
-struct Found {
+struct DirtyBatch {
     /// End time of the batch's first scan; `last` is that of its last scan.
     first: Instant,
     last: Instant,
@@ -41,41 +41,42 @@ struct Found {
 
 /// The pages that recent scans found dirty, which a direct I/O read may still write to.
 #[derive(Debug, Default)]
-pub(super) struct Recent {
-    found: VecDeque<Found>,
+pub(super) struct RecentlyDirty {
+    batches: VecDeque<DirtyBatch>,
 }
 
-impl Recent {
+impl RecentlyDirty {
     /// Returns the pages that a scan starting at `now` must recheck, because a device may have written to
     /// them. Expires old batches.
-    pub(super) fn again(&mut self, now: Instant) -> Ranges {
-        let again = self.found.iter().fold(Ranges::new(), |all, found| all.union(&found.pages));
-        while self.found.pop_front_if(|found| now.duration_since(found.last) >= UNDER_WAY).is_some() {}
+    pub(super) fn pages_to_recheck(&mut self, now: Instant) -> Ranges {
+        let again = self.batches.iter().fold(Ranges::new(), |all, found| all.union(&found.pages));
+        while self.batches.pop_front_if(|found| now.duration_since(found.last) >= DIRECT_READ_MAX).is_some() {
+        }
         again
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.found.is_empty()
+        self.batches.is_empty()
     }
 
     /// Records the dirty pages found by a scan that ended at `now`.
-    pub(super) fn found(&mut self, now: Instant, written: Ranges) {
-        match self.found.back_mut() {
-            Some(found) if now.duration_since(found.first) < TOGETHER => {
+    pub(super) fn record(&mut self, now: Instant, written: Ranges) {
+        match self.batches.back_mut() {
+            Some(found) if now.duration_since(found.first) < MERGE_WINDOW => {
                 found.pages = found.pages.union(&written);
                 found.last = now;
             }
-            _ => self.found.push_back(Found { first: now, last: now, pages: written }),
+            _ => self.batches.push_back(DirtyBatch { first: now, last: now, pages: written }),
         }
     }
 }
 
 /// Whether the process uses direct I/O, so that a device may write to its memory. Returns false if `/proc`
 /// can't be read, which means that the process is exiting.
-pub(super) fn reads_directly(pid: i32) -> bool {
+pub(super) fn uses_direct_io(pid: i32) -> bool {
     let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let maps = || bounded::text(format!("/proc/{pid}/maps")).unwrap_or_default();
-    fds.map(|fd| fd.path()).any(|fd| is_file(&fd) && is_direct(&info_of(&fd))) || has_ring(&maps())
+    let maps = || bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+    fds.map(|fd| fd.path()).any(|fd| is_file(&fd) && is_direct(&read_fdinfo(&fd))) || has_aio_ring(&maps())
 }
 
 /// Whether a descriptor refers to a file path. Sockets, pipes and the like involve no DMA into process
@@ -84,7 +85,7 @@ fn is_file(fd: &Path) -> bool {
     fs::read_link(fd).is_ok_and(|target| target.is_absolute())
 }
 
-fn info_of(fd: &Path) -> String {
+fn read_fdinfo(fd: &Path) -> String {
     let number = fd.file_name().unwrap_or_default();
     let info = fd.parent().and_then(Path::parent).map(|process| process.join("fdinfo").join(number));
     info.and_then(|info| fs::read_to_string(info).ok()).unwrap_or_default()
@@ -99,7 +100,7 @@ fn is_direct(info: &str) -> bool {
 }
 
 /// Whether `maps` contains an aio ring created by `io_setup`.
-fn has_ring(maps: &str) -> bool {
+fn has_aio_ring(maps: &str) -> bool {
     maps.lines().any(|line| line.contains("/[aio]"))
 }
 
@@ -113,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_reported_until_once_after_a_read_has_ended() {
-        let (mut recent, began) = (Recent::default(), Instant::now());
-        assert_eq!(recent.again(began), Ranges::new());
-        let mut found = |at, number| recent.found(began + Duration::from_millis(at), page(number));
+    fn dirty_pages_are_rechecked_until_reads_complete() {
+        let (mut recent, started) = (RecentlyDirty::default(), Instant::now());
+        assert_eq!(recent.pages_to_recheck(started), Ranges::new());
+        let mut found = |at, number| recent.record(started + Duration::from_millis(at), page(number));
         found(0, 1);
         found(1500, 2);
-        let mut again = |ms| recent.again(began + Duration::from_millis(ms));
+        let mut again = |ms| recent.pages_to_recheck(started + Duration::from_millis(ms));
         assert_eq!(again(1900), page(1).union(&page(2)));
         assert_eq!(again(2100), page(1).union(&page(2)), "one final recheck after the read has completed");
         assert_eq!(again(2200), page(2));
@@ -128,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn readers_past_the_cache_are_known() {
+    fn detects_direct_io() {
         for (flags, expected) in
             [("0140002", true), ("02140000", true), ("0140001", false), ("0100002", false), ("x", false)]
         {
             assert_eq!(is_direct(&format!("pos:\t0\nflags:\t{flags}\nmnt_id:\t9\n")), expected, "{flags}");
         }
-        assert!(has_ring("7f00-7f01 rw-s 00000000 00:0e 5   /[aio] (deleted)\n"));
-        assert!(!has_ring("7f00-7f01 rw-p 00000000 00:00 0\n"));
+        assert!(has_aio_ring("7f00-7f01 rw-s 00000000 00:0e 5   /[aio] (deleted)\n"));
+        assert!(!has_aio_ring("7f00-7f01 rw-p 00000000 00:00 0\n"));
     }
 }

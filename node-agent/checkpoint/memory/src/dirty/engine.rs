@@ -2,17 +2,17 @@
 
 use std::os::fd::AsFd;
 
-use super::{Engine, entries};
+use super::{TrackingEngine, entries};
 use checkpoint_process::sys::protect;
 
-impl Engine {
+impl TrackingEngine {
     /// Returns the best dirty-page tracking mechanism that the kernel supports.
     #[must_use]
     pub fn detect() -> Self {
-        let protects = protect::own().and_then(|uffd| protect::begin(uffd.as_fd())).is_ok();
+        let protects = protect::create_uffd().and_then(|uffd| protect::enable_async(uffd.as_fd())).is_ok();
         if protects {
             Self::WriteProtect
-        } else if entries::are_kept().unwrap_or(false) {
+        } else if entries::soft_dirty_supported().unwrap_or(false) {
             Self::SoftDirty
         } else {
             Self::None

@@ -8,11 +8,11 @@
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
 
 /// Placeholder PFN for a page that is swapped out or whose PFN is hidden. It never counts as a match.
-pub(super) const UNKNOWN: u32 = 0;
+pub(super) const UNKNOWN_PFN: u32 = 0;
 
 /// The PFNs of all present pages of a process, at four bytes per page.
 #[derive(Debug, Default)]
-pub(super) struct Frames {
+pub(super) struct PageFrames {
     /// Runs of contiguous pages, in ascending order.
     runs: Vec<Run>,
     /// The PFNs of all runs, concatenated.
@@ -23,18 +23,18 @@ pub(super) struct Frames {
 #[derive(Debug)]
 struct Run {
     span: Span,
-    /// Index of the run's first PFN in [`Frames::frames`].
+    /// Index of the run's first PFN in [`PageFrames::frames`].
     first: usize,
 }
 
 /// A cursor for looking up PFNs by ascending address.
 #[derive(Debug)]
-pub(super) struct Lookup<'a> {
-    frames: &'a Frames,
+pub(super) struct FrameCursor<'a> {
+    frames: &'a PageFrames,
     run: usize,
 }
 
-impl Frames {
+impl PageFrames {
     /// Appends a page. Addresses must be pushed in ascending order.
     pub(super) fn push(&mut self, address: u64, frame: u32) {
         let end = address + PAGE_BYTES;
@@ -45,22 +45,22 @@ impl Frames {
         self.frames.push(frame);
     }
 
-    pub(super) fn lookup(&self) -> Lookup<'_> {
-        Lookup { frames: self, run: 0 }
+    pub(super) fn lookup(&self) -> FrameCursor<'_> {
+        FrameCursor { frames: self, run: 0 }
     }
 }
 
-impl Lookup<'_> {
+impl FrameCursor<'_> {
     /// Whether the page at `address` had the PFN `frame` at the last scan. Addresses must not decrease
     /// between calls.
     pub(super) fn was_in(&mut self, address: u64, frame: u32) -> bool {
-        let Frames { runs, frames } = self.frames;
+        let PageFrames { runs, frames } = self.frames;
         while runs.get(self.run).is_some_and(|run| run.span.end <= address) {
             self.run += 1;
         }
         let Some(run) = runs.get(self.run).filter(|run| run.span.start <= address) else { return false };
         let page = usize::try_from((address - run.span.start) / PAGE_BYTES).unwrap_or(usize::MAX);
-        frame != UNKNOWN && frames.get(run.first.saturating_add(page)) == Some(&frame)
+        frame != UNKNOWN_PFN && frames.get(run.first.saturating_add(page)) == Some(&frame)
     }
 }
 
@@ -69,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_frame_at_the_same_address_is_the_same() {
-        let mut frames = Frames::default();
-        for (page, frame) in [(2, 20), (3, 30), (7, UNKNOWN), (9, 90)] {
+    fn matches_only_same_frame_at_same_address() {
+        let mut frames = PageFrames::default();
+        for (page, frame) in [(2, 20), (3, 30), (7, UNKNOWN_PFN), (9, 90)] {
             frames.push(page * PAGE_BYTES, frame);
         }
         let mut lookup = frames.lookup();
-        let asked = [(1, 20), (2, 20), (3, 20), (4, 30), (7, UNKNOWN), (8, 90), (9, 90), (10, 90)];
-        let same: Vec<u64> = asked
+        let queries = [(1, 20), (2, 20), (3, 20), (4, 30), (7, UNKNOWN_PFN), (8, 90), (9, 90), (10, 90)];
+        let same: Vec<u64> = queries
             .into_iter()
             .filter(|(page, frame)| lookup.was_in(page * PAGE_BYTES, *frame))
             .map(|(page, _)| page)

@@ -8,24 +8,24 @@ use checkpoint_process::ranges::Span;
 
 /// Returns the private anonymous mappings in ascending order, except those that may be a previous kernel's
 /// vDSO.
-pub(crate) fn carried(maps: &str) -> Vec<Span> {
-    maps.lines().filter_map(mapping).collect()
+pub(crate) fn private_anonymous(maps: &str) -> Vec<Span> {
+    maps.lines().filter_map(parse_private_anonymous).collect()
 }
 
 /// Returns the first executable mapping. During a dump, CRIU temporarily writes a syscall instruction at its
 /// start.
-pub(crate) fn first_code(maps: &str) -> Option<Span> {
-    maps.lines().filter_map(Line::parse).find(|line| line.permissions.contains('x')).map(|line| line.span)
+pub(crate) fn first_executable(maps: &str) -> Option<Span> {
+    maps.lines().filter_map(MapsLine::parse).find(|line| line.permissions.contains('x')).map(|line| line.span)
 }
 
 /// Returns the private, non-executable file mappings in ascending order. Their pages are file-backed until
 /// the process writes to them.
-pub(crate) fn of_files(maps: &str) -> Vec<Span> {
-    maps.lines().filter_map(of_file).collect()
+pub(crate) fn private_file_mappings(maps: &str) -> Vec<Span> {
+    maps.lines().filter_map(parse_private_file).collect()
 }
 
-fn of_file(line: &str) -> Option<Span> {
-    let Line { span, permissions, inode, .. } = Line::parse(line)?;
+fn parse_private_file(line: &str) -> Option<Span> {
+    let MapsLine { span, permissions, inode, .. } = MapsLine::parse(line)?;
     // Alignment is the only hint of huge pages in these lines. Huge pages are left to CRIU.
     let may_be_huge = span.start.is_multiple_of(HUGE_PAGE_BYTES) && span.end.is_multiple_of(HUGE_PAGE_BYTES);
     let is_ours = permissions.ends_with('p') && !permissions.contains('x') && inode != "0";
@@ -34,7 +34,7 @@ fn of_file(line: &str) -> Option<Span> {
 
 /// A mapping of anonymous shared memory (`MAP_SHARED | MAP_ANONYMOUS`, memfd or System V).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Segment {
+pub(crate) struct SharedMapping {
     /// The inode that identifies the shared memory segment while it exists.
     pub(crate) inode: u64,
     /// The address range at which the process maps the segment, starting at offset 0.
@@ -42,21 +42,21 @@ pub(crate) struct Segment {
 }
 
 /// Returns the writable anonymous shared mappings that start at offset 0, in ascending order.
-pub(crate) fn segments(maps: &str) -> Vec<Segment> {
+pub(crate) fn segments(maps: &str) -> Vec<SharedMapping> {
     let Some(number) = device_number() else { return Vec::new() };
     let device = format!("{:02x}:{:02x}", major(number), minor(number));
     maps.lines().filter_map(|line| segment(line, &device)).collect()
 }
 
-fn segment(line: &str, device: &str) -> Option<Segment> {
-    let Line { span, permissions, offset, device: theirs, inode, name } = Line::parse(line)?;
+fn segment(line: &str, device: &str) -> Option<SharedMapping> {
+    let MapsLine { span, permissions, offset, device: theirs, inode, name } = MapsLine::parse(line)?;
     let nameless = ["/dev/zero (deleted)", "/memfd:", "/SYSV", "[anon_shmem:"];
     let is_ours = permissions.starts_with("rw")
         && permissions.ends_with('s')
         && theirs == device
         && offset.bytes().all(|digit| digit == b'0')
         && nameless.iter().any(|kind| name.starts_with(kind));
-    is_ours.then_some(Segment { inode: inode.parse().ok()?, span })
+    is_ours.then_some(SharedMapping { inode: inode.parse().ok()?, span })
 }
 
 /// Whether `device` is the kernel's internal device for anonymous shared memory. Shared huge pages use a
@@ -73,14 +73,14 @@ fn device_number() -> Option<u64> {
     })
 }
 
-fn mapping(line: &str) -> Option<Span> {
-    let Line { span, permissions, inode, name, .. } = Line::parse(line)?;
+fn parse_private_anonymous(line: &str) -> Option<Span> {
+    let MapsLine { span, permissions, inode, name, .. } = MapsLine::parse(line)?;
     let is_ours = permissions.ends_with('p') && inode == "0" && is_anonymous(name);
     (is_ours && !may_be_old_vdso(permissions, name, span)).then_some(span)
 }
 
 /// A line of `/proc/PID/maps` (proc_pid_maps(5)).
-struct Line<'a> {
+struct MapsLine<'a> {
     span: Span,
     permissions: &'a str,
     offset: &'a str,
@@ -90,7 +90,7 @@ struct Line<'a> {
     name: &'a str,
 }
 
-impl<'a> Line<'a> {
+impl<'a> MapsLine<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.splitn(6, ' ');
         let (start, end) = fields.next()?.split_once('-')?;
@@ -162,8 +162,8 @@ ffffffffff600000-ffffffffff601000 --xp 00000000 00:00 0                  [vsysca
 ";
 
     #[test]
-    fn only_private_anonymous_memory_is_carried() {
-        let starts: Vec<u64> = carried(MAPS).iter().map(|span| span.start).collect();
+    fn selects_private_anonymous_mappings() {
+        let starts: Vec<u64> = private_anonymous(MAPS).iter().map(|span| span.start).collect();
         let expected = [
             0x55d0_c5b0_0000,
             0x7f00_0000_0000,
@@ -173,11 +173,11 @@ ffffffffff600000-ffffffffff601000 --xp 00000000 00:00 0                  [vsysca
             0x7ffd_0000_0000,
         ];
         assert_eq!(starts, expected);
-        assert_eq!(carried(MAPS)[0].bytes(), 0x21000);
+        assert_eq!(private_anonymous(MAPS)[0].bytes(), 0x21000);
     }
 
     #[test]
-    fn shared_memory_is_told_from_files() {
+    fn distinguishes_shared_memory_from_files() {
         let starts = |device| -> Vec<u64> {
             let found = SHARED.lines().filter_map(|line| segment(line, device));
             found.map(|segment| segment.span.start).collect()

@@ -6,22 +6,24 @@ use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
 use super::entries;
-use super::frames::{Frames, Lookup};
+use super::frames::{FrameCursor, PageFrames};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::pagemap::{Region, Scan, category, flag, is_known, known_guard};
+use checkpoint_process::sys::pagemap::{
+    PageRegion, PagemapScan, category, flag, supported_guard_category, supports_categories,
+};
 
 /// Number of regions fetched per `PAGEMAP_SCAN` call.
-const ROOM: usize = 4096;
+const REGIONS_PER_SCAN: usize = 4096;
 
 /// An open `/proc/PID/pagemap`. After an `exec`, it still refers to the old address space.
 pub(super) struct Pagemap {
     file: File,
-    regions: Vec<Region>,
+    regions: Vec<PageRegion>,
 }
 
 /// The mappings that a pagemap scan covered, with their present and dirty pages.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct ScannedPages {
     pub(super) mappings: Ranges,
     pub(super) present: Ranges,
     pub(super) written: Ranges,
@@ -30,11 +32,11 @@ pub(super) struct Found {
 impl Pagemap {
     pub(super) fn open(pid: i32) -> io::Result<Self> {
         let file = File::open(format!("/proc/{pid}/pagemap"))?;
-        Ok(Self { file, regions: vec![Region::default(); ROOM] })
+        Ok(Self { file, regions: vec![PageRegion::default(); REGIONS_PER_SCAN] })
     }
 
     /// Adds all present pages of `span` to `found` as dirty, and returns them.
-    pub(super) fn look(&mut self, span: Span, found: &mut Found) -> io::Result<Ranges> {
+    pub(super) fn scan_all_dirty(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<Ranges> {
         let present = self.present(span)?;
         found.add(&present, &present);
         Ok(present)
@@ -44,11 +46,11 @@ impl Pagemap {
     fn present(&mut self, span: Span) -> io::Result<Ranges> {
         let mut present = Ranges::new();
         if can_scan() {
-            let keep = |region: &Region| present.insert(Span { start: region.start, end: region.end });
+            let keep = |region: &PageRegion| present.insert(Span { start: region.start, end: region.end });
             self.scan(present_pages(), span, keep)?;
         } else {
             entries::read(&self.file, span, |start, entry| {
-                if entry.is_there() {
+                if entry.is_present() {
                     present.insert(Span { start, end: start + PAGE_BYTES });
                 }
             })?;
@@ -59,7 +61,7 @@ impl Pagemap {
     /// Adds the copy-on-write pages of a private file mapping to `found`, as present but not dirty. Writes to
     /// them aren't tracked: write protection would leave markers in place of discarded pages, and those look
     /// like swapped pages.
-    pub(super) fn look_at_file(&mut self, span: Span, found: &mut Found) -> io::Result<()> {
+    pub(super) fn scan_file_mapping(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<()> {
         let present = self.present(span)?;
         if !present.is_empty() {
             found.mappings.insert(span);
@@ -70,15 +72,15 @@ impl Pagemap {
 
     /// Adds the pages of `span` to `found`, and their PFNs to `frames`. A page is dirty if its soft-dirty bit
     /// is set or its PFN has changed. Spans that share a `before` cursor must be in ascending order.
-    pub(super) fn look_soft_dirty(
+    pub(super) fn scan_soft_dirty(
         &self,
         span: Span,
-        before: &mut Lookup<'_>,
-        frames: &mut Frames,
-        found: &mut Found,
+        before: &mut FrameCursor<'_>,
+        frames: &mut PageFrames,
+        found: &mut ScannedPages,
     ) -> io::Result<()> {
         entries::read(&self.file, span, |start, entry| {
-            if !entry.is_there() {
+            if !entry.is_present() {
                 return;
             }
             let page = Span { start, end: start + PAGE_BYTES };
@@ -93,8 +95,8 @@ impl Pagemap {
     /// Adds the pages of `span` to `found` and write-protects the dirty ones, atomically per page. Returns
     /// false if part of the span isn't registered with the userfaultfd; nothing is added then, though some
     /// pages may have been protected.
-    pub(super) fn take(&mut self, span: Span, found: &mut Found) -> io::Result<bool> {
-        let scan = Scan {
+    pub(super) fn scan_and_protect(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<bool> {
+        let scan = PagemapScan {
             flags: flag::PROTECT | flag::ALL_REGISTERED,
             return_mask: category::WRITTEN,
             ..present_pages()
@@ -115,7 +117,7 @@ impl Pagemap {
         Ok(true)
     }
 
-    fn scan(&mut self, scan: Scan, span: Span, mut each: impl FnMut(&Region)) -> io::Result<()> {
+    fn scan(&mut self, scan: PagemapScan, span: Span, mut each: impl FnMut(&PageRegion)) -> io::Result<()> {
         let mut rest = span;
         while !rest.is_empty() {
             let (found, end) = scan.run(self.file.as_fd(), rest, &mut self.regions)?;
@@ -129,7 +131,7 @@ impl Pagemap {
     }
 }
 
-impl Found {
+impl ScannedPages {
     fn add(&mut self, present: &Ranges, written: &Ranges) {
         present.iter().for_each(|span| self.present.insert(span));
         written.iter().for_each(|span| self.written.insert(span));
@@ -137,31 +139,32 @@ impl Found {
 }
 
 /// Whether process `pid` has guard pages in `span`. Always false on kernels that don't report guard pages.
-pub(super) fn has_guards(pid: i32, span: Span) -> io::Result<bool> {
-    let guard = known_guard();
+pub(super) fn has_guard_pages(pid: i32, span: Span) -> io::Result<bool> {
+    let guard = supported_guard_category();
     if guard == 0 {
         return Ok(false);
     }
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-    let scan = Scan { category_mask: guard, return_mask: guard, max_pages: 1, ..Scan::default() };
-    let (found, _) = scan.run(pagemap.as_fd(), span, &mut [Region::default()])?;
+    let scan =
+        PagemapScan { category_mask: guard, return_mask: guard, max_pages: 1, ..PagemapScan::default() };
+    let (found, _) = scan.run(pagemap.as_fd(), span, &mut [PageRegion::default()])?;
     Ok(found > 0)
 }
 
 /// Builds a `PAGEMAP_SCAN` query for pages with private content, which excludes file-backed pages, the zero
 /// page and guard pages.
-fn present_pages() -> Scan {
-    let unwanted = category::FILE | category::ZERO | known_guard();
-    Scan {
+fn present_pages() -> PagemapScan {
+    let unwanted = category::FILE | category::ZERO | supported_guard_category();
+    PagemapScan {
         category_inverted: unwanted,
         category_mask: unwanted,
         category_anyof_mask: category::PRESENT | category::SWAPPED,
         return_mask: category::PRESENT,
-        ..Scan::default()
+        ..PagemapScan::default()
     }
 }
 
 fn can_scan() -> bool {
     static CAN: OnceLock<bool> = OnceLock::new();
-    *CAN.get_or_init(|| is_known(category::PRESENT))
+    *CAN.get_or_init(|| supports_categories(category::PRESENT))
 }

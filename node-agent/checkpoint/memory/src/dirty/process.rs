@@ -12,7 +12,7 @@ use checkpoint_process::sys::process::compare_memory;
 
 /// Identifies a process across PID reuse and `exec`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(super) struct ProcessIdentity {
     /// PID in the container's PID namespace.
     pub(super) process: u32,
     started: u64,
@@ -20,11 +20,11 @@ pub(super) struct Identity {
     stack: u64,
 }
 
-impl Identity {
+impl ProcessIdentity {
     /// Reads the identity of process `pid`. Returns `None` for a zombie or a process that isn't 64-bit.
     pub(super) fn read(pid: i32) -> io::Result<Option<Self>> {
         let stat = fs::read(format!("/proc/{pid}/stat"))?;
-        let Some(identity) = Self::parse(&stat, number_inside(pid)?) else { return Ok(None) };
+        let Some(identity) = Self::parse(&stat, container_pid(pid)?) else { return Ok(None) };
         Ok(is_64_bit(pid)?.then_some(identity))
     }
 
@@ -37,14 +37,14 @@ impl Identity {
 }
 
 /// Translates a host PID to the PID in the process's own PID namespace.
-pub fn number_inside(pid: i32) -> io::Result<Option<u32>> {
+pub fn container_pid(pid: i32) -> io::Result<Option<u32>> {
     // The first line holds the process name, which need not be valid UTF-8.
     let status = fs::read(format!("/proc/{pid}/status"))?;
-    Ok(parse_number_inside(&String::from_utf8_lossy(&status)))
+    Ok(parse_container_pid(&String::from_utf8_lossy(&status)))
 }
 
 /// Returns the last PID in the `NSpid` line (`proc_pid_status(5)`).
-fn parse_number_inside(status: &str) -> Option<u32> {
+fn parse_container_pid(status: &str) -> Option<u32> {
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     numbers.split_ascii_whitespace().next_back()?.parse().ok()
 }
@@ -58,7 +58,7 @@ fn is_64_bit(pid: i32) -> io::Result<bool> {
 }
 
 /// Returns the processes in `pids` that share their address space with another process in `pids`.
-pub fn sharing(pids: &[i32]) -> BTreeSet<i32> {
+pub fn sharing_address_space(pids: &[i32]) -> BTreeSet<i32> {
     let mut alone: Vec<i32> = Vec::new();
     let mut sharing = BTreeSet::new();
     for pid in pids {
@@ -95,27 +95,27 @@ mod tests {
         18446744073709551615 94000 95000 140000 0 0 0 0 0 0 0 0 0 17 1 0 0 0 0 0 96000 97000 98000 1 2 3 4 0";
 
     #[test]
-    fn is_told_apart_by_start_and_stack() {
-        let process = parse_number_inside("Name:\ta\nNSpid:\t77\t12\nThreads:\t1\n");
-        let expected = Identity { process: 12, started: 5555, stack: 140_000 };
-        assert_eq!(Identity::parse(STAT.as_bytes(), process), Some(expected));
-        assert_eq!(Identity::parse(STAT.replace(" S ", " Z ").as_bytes(), process), None);
-        assert_eq!(Identity::parse(b"", process), None);
+    fn parses_start_time_and_stack() {
+        let process = parse_container_pid("Name:\ta\nNSpid:\t77\t12\nThreads:\t1\n");
+        let expected = ProcessIdentity { process: 12, started: 5555, stack: 140_000 };
+        assert_eq!(ProcessIdentity::parse(STAT.as_bytes(), process), Some(expected));
+        assert_eq!(ProcessIdentity::parse(STAT.replace(" S ", " Z ").as_bytes(), process), None);
+        assert_eq!(ProcessIdentity::parse(b"", process), None);
     }
 
     #[test]
-    fn we_are_a_64_bit_program_alone_in_its_memory() {
+    fn own_process_is_64_bit_with_private_address_space() {
         let me = std::process::id().cast_signed();
-        assert!(Identity::read(me).unwrap().is_some());
+        assert!(ProcessIdentity::read(me).unwrap().is_some());
         let mut child = std::process::Command::new("sleep").arg("9").spawn().unwrap();
         let other = child.id().cast_signed();
         // The child shares our address space until its `exec` completes, and `spawn` returns slightly before
         // that.
         let is_alone = (0..1000).any(|_| {
             std::thread::yield_now();
-            sharing(&[other, me]).is_empty()
+            sharing_address_space(&[other, me]).is_empty()
         });
-        let found = sharing(&[other, me, me]);
+        let found = sharing_address_space(&[other, me, me]);
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!((is_alone, found), (true, BTreeSet::from([me])));

@@ -14,10 +14,10 @@ use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 pub(super) const PAGE: usize = size(PAGE_BYTES);
 
 /// Maximum number of bytes per read.
-const BATCH: u64 = 1 << 20;
+const BATCH_BYTES: u64 = 1 << 20;
 
 /// Maximum number of ranges per read (`IOV_MAX`).
-const PARTS: usize = 1024;
+const BATCH_RANGES_MAX: usize = 1024;
 
 /// An all-zero page, for comparison.
 const ZEROS: [u8; PAGE] = [0; PAGE];
@@ -40,19 +40,19 @@ impl<'a> PageBatch<'a> {
 
 /// The outcome of [`read_pages`] for each requested page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Read {
+pub struct PageReadOutcome {
     /// The pages that were passed to the sink.
     pub delivered: Ranges,
     /// The all-zero pages, which weren't passed to the sink. The target must discard any copy it has.
     pub zero: Ranges,
     /// The pages that couldn't be read. In a running process they were unmapped meanwhile: pass them to
-    /// [`super::Tracker::owe`]. In a frozen process they indicate an error.
+    /// [`super::DirtyPageTracker::mark_dirty`]. In a frozen process they indicate an error.
     pub unread: Ranges,
 }
 
 /// An error from [`read_pages`].
 #[derive(Debug, Error)]
-pub enum ReadError<E> {
+pub enum PageReadError<E> {
     #[error("failed to read the memory of process {pid}")]
     Process {
         pid: i32,
@@ -64,19 +64,19 @@ pub enum ReadError<E> {
     Sink(#[source] E),
 }
 
-impl<E> ReadError<E> {
+impl<E> PageReadError<E> {
     /// Whether the read failed because the process has exited.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
+    pub fn process_exited(&self) -> bool {
         match self {
-            Self::Process { cause, .. } => is_of_ended(cause),
+            Self::Process { cause, .. } => is_process_gone(cause),
             Self::Sink(_) => false,
         }
     }
 }
 
 /// Whether an I/O error means that the process has exited.
-pub(super) fn is_of_ended(cause: &io::Error) -> bool {
+pub(super) fn is_process_gone(cause: &io::Error) -> bool {
     matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
         || cause.raw_os_error() == Some(libc::ESRCH)
 }
@@ -91,59 +91,60 @@ pub fn read_pages<E>(
     pages: &Ranges,
     files: &Ranges,
     sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
-) -> Result<Read, ReadError<E>> {
-    let memory = File::open(format!("/proc/{pid}/mem")).map_err(|cause| ReadError::Process { pid, cause })?;
-    let mut reader = Reader { pid, memory, buffer: vec![0; size(BATCH)] };
-    let mut read = Read::default();
+) -> Result<PageReadOutcome, PageReadError<E>> {
+    let memory =
+        File::open(format!("/proc/{pid}/mem")).map_err(|cause| PageReadError::Process { pid, cause })?;
+    let mut reader = Reader { pid, memory, buffer: vec![0; size(BATCH_BYTES)] };
+    let mut read = PageReadOutcome::default();
     let mut pieces = pages.iter().flat_map(pieces).peekable();
     while pieces.peek().is_some() {
-        let mut left = BATCH;
+        let mut left = BATCH_BYTES;
         let mut batch = Vec::new();
-        while batch.len() < PARTS
+        while batch.len() < BATCH_RANGES_MAX
             && let Some(piece) = pieces.next_if(|piece| piece.bytes() <= left)
         {
             left -= piece.bytes();
             batch.push(piece);
         }
-        let unread = reader.fill(&batch).map_err(|cause| ReadError::Process { pid, cause })?;
-        read.hand_over(&batch, &reader.buffer, (&unread, files), sink)?;
+        let unread = reader.fill(&batch).map_err(|cause| PageReadError::Process { pid, cause })?;
+        read.deliver(&batch, &reader.buffer, (&unread, files), sink)?;
     }
     Ok(read)
 }
 
-/// Splits a range into pieces of at most [`BATCH`].
+/// Splits a range into pieces of at most [`BATCH_BYTES`].
 fn pieces(span: Span) -> impl Iterator<Item = Span> {
-    let starts = (span.start..span.end).step_by(size(BATCH));
-    starts.map(move |start| Span { start, end: span.end.min(start + BATCH) })
+    let starts = (span.start..span.end).step_by(size(BATCH_BYTES));
+    starts.map(move |start| Span { start, end: span.end.min(start + BATCH_BYTES) })
 }
 
 /// Classification of a page after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PageKind {
     Content,
     Zero,
     Unread,
 }
 
-impl Read {
-    fn hand_over<E>(
+impl PageReadOutcome {
+    fn deliver<E>(
         &mut self,
         batch: &[Span],
         mut content: &[u8],
         known: (&Ranges, &Ranges),
         sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
-    ) -> Result<(), ReadError<E>> {
+    ) -> Result<(), PageReadError<E>> {
         for span in batch {
             for (kind, run) in runs(*span, content, known) {
                 let (bytes, rest) = content.split_at(size(run.bytes()));
                 content = rest;
                 match kind {
-                    Kind::Content => {
-                        sink(PageBatch { address: run.start, bytes }).map_err(ReadError::Sink)?;
+                    PageKind::Content => {
+                        sink(PageBatch { address: run.start, bytes }).map_err(PageReadError::Sink)?;
                         self.delivered.insert(run);
                     }
-                    Kind::Zero => self.zero.insert(run),
-                    Kind::Unread => self.unread.insert(run),
+                    PageKind::Zero => self.zero.insert(run),
+                    PageKind::Unread => self.unread.insert(run),
                 }
             }
         }
@@ -152,13 +153,13 @@ impl Read {
 }
 
 /// Groups the pages of `span` into runs of the same kind. `content` starts at the span's first page.
-fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(Kind, Span)> {
-    let mut runs: Vec<(Kind, Span)> = Vec::new();
+fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(PageKind, Span)> {
+    let mut runs: Vec<(PageKind, Span)> = Vec::new();
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
         let kind = match page == ZEROS {
-            _ if unread.contains(start) => Kind::Unread,
-            true if !files.contains(start) => Kind::Zero,
-            true | false => Kind::Content,
+            _ if unread.contains(start) => PageKind::Unread,
+            true if !files.contains(start) => PageKind::Zero,
+            true | false => PageKind::Content,
         };
         match runs.last_mut() {
             Some((last, run)) if *last == kind => run.end += PAGE_BYTES,

@@ -21,18 +21,18 @@ use rustix::io::Errno;
 use twox_hash::XxHash3_64;
 
 use super::maps::segments;
-use super::pagemap::has_guards;
+use super::pagemap::has_guard_pages;
 use super::read::{PAGE, PageBatch};
 use super::{ProcessScan, ScanError};
 use checkpoint_process::bounded;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
 /// Number of pages per read, chosen to fit in the CPU cache.
-const PIECE: usize = 64;
+const CHUNK_PAGES: usize = 64;
 
 /// The anonymous shared memory segments of one container.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
+pub(super) struct SharedMemory {
     /// Keyed by inode.
     segments: BTreeMap<u64, Segment>,
 }
@@ -44,45 +44,47 @@ struct Segment {
     /// The segment's address range in process `pid`.
     span: Span,
     /// Checksums of the target's copies of the pages.
-    sums: SparseSums,
+    sums: SparseChecksums,
 }
 
-/// Page checksums, keyed by page index in groups of [`PIECE`]. Holes take no space, because a container can
+/// Page checksums, keyed by page index in groups of [`CHUNK_PAGES`]. Holes take no space, because a container can
 /// create a sparse segment of many terabytes at no cost.
 #[derive(Debug, Default)]
-struct SparseSums(BTreeMap<usize, Box<[u64; PIECE]>>);
+struct SparseChecksums(BTreeMap<usize, Box<[u64; CHUNK_PAGES]>>);
 
-impl SparseSums {
+impl SparseChecksums {
     fn get(&self, page: usize) -> u64 {
-        self.0.get(&(page / PIECE)).map_or_else(nothing, |group| group[page % PIECE])
+        self.0.get(&(page / CHUNK_PAGES)).map_or_else(zero_page_checksum, |group| group[page % CHUNK_PAGES])
     }
 
     fn get_mut(&mut self, page: usize) -> &mut u64 {
-        &mut self.0.entry(page / PIECE).or_insert_with(|| Box::new([nothing(); PIECE]))[page % PIECE]
+        &mut self.0.entry(page / CHUNK_PAGES).or_insert_with(|| Box::new([zero_page_checksum(); CHUNK_PAGES]))
+            [page % CHUNK_PAGES]
     }
 
     /// Records that the target has no data for `pages`.
     fn clear(&mut self, pages: Range<usize>) {
         let mut empty = Vec::new();
-        for (number, group) in self.0.range_mut(pages.start / PIECE..pages.end.div_ceil(PIECE)) {
-            let first = number * PIECE;
-            group[pages.start.saturating_sub(first)..PIECE.min(pages.end - first)].fill(nothing());
-            empty.extend((**group == [nothing(); PIECE]).then_some(*number));
+        for (number, group) in self.0.range_mut(pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES)) {
+            let first = number * CHUNK_PAGES;
+            group[pages.start.saturating_sub(first)..CHUNK_PAGES.min(pages.end - first)]
+                .fill(zero_page_checksum());
+            empty.extend((**group == [zero_page_checksum(); CHUNK_PAGES]).then_some(*number));
         }
         empty.iter().for_each(|number| drop(self.0.remove(number)));
     }
 }
 
-impl Shared {
+impl SharedMemory {
     /// Picks the process through which each segment is transferred, and adds the segment's mapping to that
     /// process's scan result.
-    pub(super) fn find(&mut self, processes: &mut [ProcessScan]) {
+    pub(super) fn assign_segments(&mut self, processes: &mut [ProcessScan]) {
         let mut before = std::mem::take(&mut self.segments);
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
         processes.sort_unstable_by_key(|found| found.process);
         for found in processes {
             // If the mappings are unreadable, the process has exited or its shared memory is left to CRIU.
-            let maps = bounded::text(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
+            let maps = bounded::read_to_string(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
             for mapped in segments(&maps) {
                 if self.segments.contains_key(&mapped.inode) {
                     continue;
@@ -93,9 +95,9 @@ impl Shared {
                 let segment = known.unwrap_or(Segment {
                     pid: found.pid,
                     span: mapped.span,
-                    sums: SparseSums::default(),
+                    sums: SparseChecksums::default(),
                 });
-                if let Ok(true) = segment.can_be_carried() {
+                if let Ok(true) = segment.is_transferable() {
                     found.mappings.insert(segment.span);
                     self.segments.insert(mapped.inode, segment);
                 }
@@ -110,7 +112,7 @@ impl Shared {
         processes: &mut [ProcessScan],
         is_exact: bool,
     ) -> Result<Duration, ScanError> {
-        let began = Instant::now();
+        let started = Instant::now();
         for segment in self.segments.values_mut() {
             let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else { continue };
             match segment.scan(found) {
@@ -119,23 +121,23 @@ impl Shared {
                 Ok(()) | Err(_) => {}
             }
         }
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     }
 
     /// Records the checksums of shared pages that were sent to the target.
-    pub(super) fn sent(&mut self, pid: i32, batch: PageBatch<'_>) {
+    pub(super) fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
         for (address, page) in batch.pages() {
             if let Some(known) = self.sum_at(pid, address) {
-                *known = sum(page);
+                *known = page_checksum(page);
             }
         }
     }
 
     /// Records that `pages` are zero (absent) on the target.
-    pub(super) fn sent_nothing(&mut self, pid: i32, pages: &Ranges) {
+    pub(super) fn record_zero(&mut self, pid: i32, pages: &Ranges) {
         for address in pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             if let Some(sum) = self.sum_at(pid, address) {
-                *sum = nothing();
+                *sum = zero_page_checksum();
             }
         }
     }
@@ -145,7 +147,7 @@ impl Shared {
             segment.pid == pid && (segment.span.start..segment.span.end).contains(&address)
         };
         let segment = self.segments.values_mut().find(holds)?;
-        Some(segment.sums.get_mut(number(address - segment.span.start)))
+        Some(segment.sums.get_mut(bytes_to_pages(address - segment.span.start)))
     }
 }
 
@@ -154,21 +156,21 @@ impl Segment {
     fn open(&self) -> io::Result<(File, usize)> {
         let Span { start, end } = self.span;
         let file = File::open(format!("/proc/{}/map_files/{start:x}-{end:x}", self.pid))?;
-        let pages = number(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
+        let pages = bytes_to_pages(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
         Ok((file, pages))
     }
 
     /// Whether the process maps the whole segment, without guard pages.
-    fn can_be_carried(&self) -> io::Result<bool> {
+    fn is_transferable(&self) -> io::Result<bool> {
         let (_, pages) = self.open()?;
-        Ok(pages <= number(self.span.bytes()) && !has_guards(self.pid, self.span)?)
+        Ok(pages <= bytes_to_pages(self.span.bytes()) && !has_guard_pages(self.pid, self.span)?)
     }
 
     /// Compares the segment with the target's checksums, and adds its present and dirty pages to `found`.
     fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
         let (file, pages) = self.open()?;
         // The file may have grown beyond the mapping since the segment was found.
-        let pages = pages.min(number(self.span.bytes()));
+        let pages = pages.min(bytes_to_pages(self.span.bytes()));
         let (mut present, mut written, mut behind) = (Ranges::new(), Ranges::new(), 0);
         while let Some(data) = next_data(&file, behind..pages)? {
             self.sums.clear(behind..data.start);
@@ -184,13 +186,13 @@ impl Segment {
 
     /// Adds those of `pages` whose checksum differs from the target's to `written`.
     fn compare(&self, file: &File, pages: Range<usize>, written: &mut Ranges) -> io::Result<()> {
-        let mut buffer = vec![0; PIECE * PAGE];
-        for first in pages.clone().step_by(PIECE) {
-            let piece = first..pages.end.min(first + PIECE);
+        let mut buffer = vec![0; CHUNK_PAGES * PAGE];
+        for first in pages.clone().step_by(CHUNK_PAGES) {
+            let piece = first..pages.end.min(first + CHUNK_PAGES);
             let content = &mut buffer[..piece.len() * PAGE];
             read(file, content, first as u64 * PAGE_BYTES)?;
             for (page, content) in piece.zip(content.chunks_exact(PAGE)) {
-                if sum(content) != self.sums.get(page) {
+                if page_checksum(content) != self.sums.get(page) {
                     written.insert(self.span_of(page..page + 1));
                 }
             }
@@ -205,14 +207,14 @@ impl Segment {
 }
 
 /// Returns the checksum of a page. The collision probability is 2^-64.
-pub(super) fn sum(page: &[u8]) -> u64 {
+pub(super) fn page_checksum(page: &[u8]) -> u64 {
     XxHash3_64::oneshot(page)
 }
 
 /// Returns the checksum of a zero page, which also represents a page that the target doesn't have.
-pub(super) fn nothing() -> u64 {
-    static NOTHING: OnceLock<u64> = OnceLock::new();
-    *NOTHING.get_or_init(|| sum(&[0; PAGE]))
+pub(super) fn zero_page_checksum() -> u64 {
+    static CHECKSUM: OnceLock<u64> = OnceLock::new();
+    *CHECKSUM.get_or_init(|| page_checksum(&[0; PAGE]))
 }
 
 /// Returns the first data extent of the file in `within`, as page indices.
@@ -224,7 +226,7 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
     };
     let Some(start) = seek(SeekFrom::Data(within.start as u64 * PAGE_BYTES))? else { return Ok(None) };
     let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
-    let data = number(start)..number(end.next_multiple_of(PAGE_BYTES)).min(within.end);
+    let data = bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);
     Ok(Some(data).filter(|data| !data.is_empty()))
 }
 
@@ -244,6 +246,6 @@ fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
 }
 
 /// Converts bytes to pages.
-fn number(bytes: u64) -> usize {
+fn bytes_to_pages(bytes: u64) -> usize {
     (bytes / PAGE_BYTES) as usize
 }

@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 use std::{io, thread};
 
-use super::direct::{Recent, UNDER_WAY, reads_directly};
-use super::process::{Identity, sharing};
-use super::shared::Shared;
-use super::tracked::Tracked;
-use super::{Engine, PageBatch, ProcessScan, Scan, ScanError, Tracker};
+use super::direct::{DIRECT_READ_MAX, RecentlyDirty, uses_direct_io};
+use super::process::{ProcessIdentity, sharing_address_space};
+use super::shared::SharedMemory;
+use super::tracked::TrackedProcess;
+use super::{DirtyPageTracker, MemoryScan, PageBatch, ProcessScan, ScanError, TrackingEngine};
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::ranges::Ranges;
 
-impl Tracker {
+impl DirtyPageTracker {
     /// Tracks the processes in the cgroup of `freezer`.
     #[must_use]
-    pub fn new(engine: Engine, freezer: Freezer) -> Self {
+    pub fn new(engine: TrackingEngine, freezer: Freezer) -> Self {
         Self {
             engine,
             freezer,
             with_files: false,
             tracked: BTreeMap::new(),
-            ended: Vec::new(),
-            shared: Shared::default(),
+            exited: Vec::new(),
+            shared: SharedMemory::default(),
         }
     }
 
@@ -39,30 +39,30 @@ impl Tracker {
     }
 
     /// Finds the present pages, and those dirtied since the last scan. The first scan reports all pages as
-    /// dirty, and takes [`UNDER_WAY`] longer if a process uses direct I/O. The container may be running or
+    /// dirty, and takes [`DIRECT_READ_MAX`] longer if a process uses direct I/O. The container may be running or
     /// frozen; if it was frozen before the scan started, the result is exact and complete.
     ///
     /// # Errors
     /// Fails if the processes can't be listed, or a frozen process can't be scanned. Processes that exit
     /// during the scan are omitted.
-    pub fn scan(&mut self) -> Result<Scan, ScanError> {
-        let mut scan = self.look()?;
+    pub fn scan(&mut self) -> Result<MemoryScan, ScanError> {
+        let mut scan = self.scan_dirty_bits()?;
         self.compare(&mut scan)?;
         Ok(scan)
     }
 
-    /// Runs the fast first phase of a scan, which collects the kernel's dirty bits. Call [`Tracker::compare`]
+    /// Runs the fast first phase of a scan, which collects the kernel's dirty bits. Call [`DirtyPageTracker::compare`]
     /// next, or the following scan reports the same pages again. If the container was frozen, it must stay
     /// frozen until then, but CRIU may dump it meanwhile.
-    pub fn look(&mut self) -> Result<Scan, ScanError> {
+    pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
-        let sharing = sharing(&pids);
+        let sharing = sharing_address_space(&pids);
         pids.retain(|pid| !sharing.contains(pid));
         let mut before = std::mem::take(&mut self.tracked);
         let is_first = before.is_empty();
-        let numbers: Vec<u32> = before.values().map(|tracked| tracked.identity.process).collect();
-        let mut scan = Scan::default();
+        let previous_pids: Vec<u32> = before.values().map(|tracked| tracked.identity.process).collect();
+        let mut scan = MemoryScan::default();
         for pid in pids {
             let known = before.remove(&pid);
             match self.scan_process(pid, known, frozen) {
@@ -77,14 +77,14 @@ impl Tracker {
             }
         }
         if is_first {
-            self.await_reads();
+            self.wait_for_direct_reads();
         }
-        self.shared.find(&mut scan.processes);
+        self.shared.assign_segments(&mut scan.processes);
         scan.is_exact = frozen;
         let here = |process: u32| scan.processes.iter().any(|found| found.process == process);
-        self.ended.extend(numbers);
-        self.ended.retain(|number| !here(*number));
-        scan.ended.clone_from(&self.ended);
+        self.exited.extend(previous_pids);
+        self.exited.retain(|number| !here(*number));
+        scan.exited.clone_from(&self.exited);
         Ok(scan)
     }
 
@@ -93,79 +93,80 @@ impl Tracker {
     ///
     /// # Errors
     /// Fails if the shared memory of a frozen container can't be read.
-    pub fn compare(&mut self, scan: &mut Scan) -> Result<(), ScanError> {
-        self.ended.clear();
+    pub fn compare(&mut self, scan: &mut MemoryScan) -> Result<(), ScanError> {
+        self.exited.clear();
         for found in &mut scan.processes {
             if let Some(tracked) = self.tracked.get_mut(&found.pid) {
-                (tracked.is_known, tracked.owed) = (true, Ranges::new());
+                (tracked.is_reported, tracked.pending_dirty) = (true, Ranges::new());
                 let unmarked = std::mem::take(&mut tracked.unmarked).intersect(&found.present);
                 let changed = tracked.sums.changed(found.pid, &unmarked.subtract(&found.written));
                 found.written = found.written.union(&changed);
             }
         }
-        scan.compared_in = self.shared.compare(&mut scan.processes, scan.is_exact)?;
+        scan.compare_time = self.shared.compare(&mut scan.processes, scan.is_exact)?;
         Ok(())
     }
 
     /// Makes the next scan report `pages` of process `pid` as dirty again. Used for pages that couldn't be
     /// read.
-    pub fn owe(&mut self, pid: i32, pages: &Ranges) {
+    pub fn mark_dirty(&mut self, pid: i32, pages: &Ranges) {
         if let Some(tracked) = self.tracked.get_mut(&pid) {
-            tracked.owed = tracked.owed.union(pages);
+            tracked.pending_dirty = tracked.pending_dirty.union(pages);
         }
     }
 
     /// Records that pages of process `pid` were sent to the target, so that later scans can compare checksums
     /// against them.
-    pub fn sent(&mut self, pid: i32, batch: PageBatch<'_>) {
-        self.shared.sent(pid, batch);
+    pub fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
+        self.shared.record_sent(pid, batch);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
-            tracked.sent(batch);
+            tracked.record_sent(batch);
         }
     }
 
     /// Records that `pages` of process `pid` are zero, and therefore absent on the target.
-    pub fn sent_nothing(&mut self, pid: i32, pages: &Ranges) {
-        self.shared.sent_nothing(pid, pages);
+    pub fn record_zero(&mut self, pid: i32, pages: &Ranges) {
+        self.shared.record_zero(pid, pages);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
-            tracked.sent_nothing(pages);
+            tracked.record_zero(pages);
         }
     }
 
     /// Waits for in-flight direct I/O reads after the first scan. Otherwise all memory, which initially
     /// counts as dirty, would be sent a second time.
-    fn await_reads(&mut self) {
+    fn wait_for_direct_reads(&mut self) {
         let mut recent = self.tracked.values_mut().map(|tracked| &mut tracked.recent);
         if recent.any(|recent| !recent.is_empty()) {
-            thread::sleep(UNDER_WAY);
-            self.tracked.values_mut().for_each(|tracked| tracked.recent = Recent::default());
+            thread::sleep(DIRECT_READ_MAX);
+            self.tracked.values_mut().for_each(|tracked| tracked.recent = RecentlyDirty::default());
         }
     }
 
     fn scan_process(
         &self,
         pid: i32,
-        known: Option<Tracked>,
+        known: Option<TrackedProcess>,
         frozen: bool,
-    ) -> io::Result<Option<(Tracked, ProcessScan)>> {
-        let Some(identity) = Identity::read(pid)? else { return Ok(None) };
+    ) -> io::Result<Option<(TrackedProcess, ProcessScan)>> {
+        let Some(identity) = ProcessIdentity::read(pid)? else { return Ok(None) };
         let known = known.filter(|known| known.identity == identity);
-        let fresh = known.as_ref().is_none_or(|known| !known.is_known);
-        let mut tracked = known.unwrap_or_else(|| Tracked::new(identity));
-        let began = Instant::now();
+        let fresh = known.as_ref().is_none_or(|known| !known.is_reported);
+        let mut tracked = known.unwrap_or_else(|| TrackedProcess::new(identity));
+        let started = Instant::now();
         let Some(mut found) = tracked.scan(self.engine, pid, fresh, frozen)? else { return Ok(None) };
         if self.with_files {
-            tracked.look_at_files(pid, &mut found)?;
+            tracked.scan_file_mappings(pid, &mut found)?;
         }
-        tracked.unmarked = tracked.unmarked.union(&tracked.recent.again(began)).union(&tracked.files);
-        let written = found.written.union(&tracked.owed.intersect(&found.present));
+        tracked.unmarked =
+            tracked.unmarked.union(&tracked.recent.pages_to_recheck(started)).union(&tracked.files);
+        let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
         // The scan has cleared the kernel's dirty bits, so remember the pages until `compare` completes the
         // scan.
-        tracked.owed = written.clone();
+        tracked.pending_dirty = written.clone();
         // A direct read that was in flight when the pages were protected has either completed or is still
         // detectable now.
-        if !frozen && reads_directly(pid) {
-            tracked.recent.found(Instant::now(), found.written);
+        if !frozen && uses_direct_io(pid) {
+            tracked.recent.record(Instant::now(), found.written);
         }
         let (process, mappings, present) = (identity.process, found.mappings, found.present);
         Ok(Some((tracked, ProcessScan { process, pid, fresh, mappings, present, written })))

@@ -11,24 +11,24 @@
 
 use std::collections::BTreeMap;
 
-use crate::pages::{Extent, Extents, TakenProcess};
+use crate::pages::{Extent, Extents, ProcessPages};
 use checkpoint_process::ranges::{Ranges, Span};
 
-use super::supply::Want;
+use super::supply::PageRequest;
 
 /// Maximum bytes of outstanding prefetch requests. This bounds the data that a faulting thread's page can
 /// queue behind.
-const AHEAD_BYTES: u64 = 512 << 10;
+const PREFETCH_BYTES_MAX: u64 = 512 << 10;
 
 /// Maximum size of one prefetch request.
-const WANT_BYTES: u64 = 128 << 10;
+const REQUEST_BYTES_MAX: u64 = 128 << 10;
 
 /// The pages of all processes that must still be fetched from the source.
 #[derive(Debug, Default)]
-pub(super) struct Absent {
-    processes: BTreeMap<u32, Lists>,
+pub(super) struct AbsentPages {
+    processes: BTreeMap<u32, ProcessIndex>,
     /// Store slots of the pages that have been requested.
-    asked: Ranges,
+    requested: Ranges,
     /// Store slots of the requested pages that a thread is blocked on.
     urgent: Ranges,
     left_bytes: u64,
@@ -36,22 +36,22 @@ pub(super) struct Absent {
 
 /// The absent pages of one process, indexed both ways.
 #[derive(Debug, Default)]
-struct Lists {
+struct ProcessIndex {
     /// Indexed by store slot. Each extent's offset is the address on the source.
-    rooms: Extents,
+    by_slot: Extents,
     /// Indexed by address on the source. Each extent's offset is the store slot.
-    addresses: Extents,
+    by_address: Extents,
 }
 
-impl Absent {
+impl AbsentPages {
     /// Collects the pages that the store marks as missing.
-    pub(super) fn of(processes: &BTreeMap<u32, TakenProcess>) -> Self {
+    pub(super) fn of(processes: &BTreeMap<u32, ProcessPages>) -> Self {
         let mut absent = Self::default();
         for (process, stored) in processes.iter().filter(|(_, stored)| !stored.missing.is_empty()) {
             let lists = absent.processes.entry(*process).or_default();
             for extent in stored.missing.iter().flat_map(|span| stored.pages.within(span)) {
-                lists.addresses.insert(extent);
-                lists.rooms.insert(Extent { span: room_of(extent), offset: extent.span.start });
+                lists.by_address.insert(extent);
+                lists.by_slot.insert(Extent { span: slots_of(extent), offset: extent.span.start });
                 absent.left_bytes += extent.span.bytes();
             }
         }
@@ -68,11 +68,11 @@ impl Absent {
         if self.is_empty() {
             return vec![extent];
         }
-        let room = room_of(extent);
-        let absent: Ranges = self.rooms(room).map(|(_, part)| part.span).collect();
-        let parts = Ranges::from_iter([room]).subtract(&absent);
+        let slots = slots_of(extent);
+        let absent: Ranges = self.in_slots(slots).map(|(_, part)| part.span).collect();
+        let parts = Ranges::from_iter([slots]).subtract(&absent);
         let part = |part: Span| {
-            let start = extent.span.start + (part.start - room.start);
+            let start = extent.span.start + (part.start - slots.start);
             Extent { span: Span { start, end: start + part.bytes() }, offset: part.start }
         };
         parts.iter().map(part).collect()
@@ -80,70 +80,70 @@ impl Absent {
 
     /// Returns the urgent requests to send for a page fault on `extent`, omitting pages that were already
     /// requested urgently.
-    pub(super) fn want(&mut self, extent: Extent) -> Vec<Want> {
-        let room = room_of(extent);
+    pub(super) fn request_urgent(&mut self, extent: Extent) -> Vec<PageRequest> {
+        let slots = slots_of(extent);
         let new: Vec<(u32, Extent)> =
-            self.rooms(room).filter(|(_, part)| self.urgent.within(part.span).next().is_none()).collect();
+            self.in_slots(slots).filter(|(_, part)| self.urgent.within(part.span).next().is_none()).collect();
         for (_, part) in &new {
-            self.asked.insert(part.span);
+            self.requested.insert(part.span);
             self.urgent.insert(part.span);
         }
-        new.into_iter().map(|(process, part)| self.wanted(process, part, true)).collect()
+        new.into_iter().map(|(process, part)| self.to_request(process, part, true)).collect()
     }
 
     /// Returns the next prefetch request, or `None` if enough are outstanding or nothing is left to request.
-    pub(super) fn next(&mut self) -> Option<Want> {
-        if self.asked.bytes() >= AHEAD_BYTES {
+    pub(super) fn next_prefetch(&mut self) -> Option<PageRequest> {
+        if self.requested.bytes() >= PREFETCH_BYTES_MAX {
             return None;
         }
         let (process, part) = self.processes.iter().find_map(|(process, lists)| {
-            let unasked = |extent: Extent| {
-                let free = Ranges::from_iter([extent.span]).subtract(&self.asked);
+            let prefetch = |extent: Extent| {
+                let free = Ranges::from_iter([extent.span]).subtract(&self.requested);
                 free.iter().next().map(|free| extent.within(free))
             };
-            Some((*process, lists.rooms.iter().find_map(unasked)?))
+            Some((*process, lists.by_slot.iter().find_map(prefetch)?))
         })?;
-        let part = part.within(Span { end: part.span.start + WANT_BYTES, ..part.span });
-        self.asked.insert(part.span);
-        Some(self.wanted(process, part, false))
+        let part = part.within(Span { end: part.span.start + REQUEST_BYTES_MAX, ..part.span });
+        self.requested.insert(part.span);
+        Some(self.to_request(process, part, false))
     }
 
     /// Forgets all outstanding requests, after the connection was lost.
-    pub(super) fn forget_asked(&mut self) {
-        (self.asked, self.urgent) = (Ranges::new(), Ranges::new());
+    pub(super) fn forget_requests(&mut self) {
+        (self.requested, self.urgent) = (Ranges::new(), Ranges::new());
     }
 
     /// Records the arrival of a process's pages. Returns those that were still absent, with their store
     /// slots.
     pub(super) fn arrived(&mut self, process: u32, pages: Span) -> Vec<Extent> {
         let Some(lists) = self.processes.get_mut(&process) else { return Vec::new() };
-        let came = lists.addresses.remove(pages);
-        for extent in &came {
-            let room = room_of(*extent);
-            lists.rooms.remove(room);
-            self.asked.remove(room);
-            self.urgent.remove(room);
-            self.left_bytes -= room.bytes();
+        let arrived = lists.by_address.remove(pages);
+        for extent in &arrived {
+            let slots = slots_of(*extent);
+            lists.by_slot.remove(slots);
+            self.requested.remove(slots);
+            self.urgent.remove(slots);
+            self.left_bytes -= slots.bytes();
         }
-        came
+        arrived
     }
 
-    fn rooms(&self, room: Span) -> impl Iterator<Item = (u32, Extent)> + '_ {
-        let of = move |(process, lists): (&u32, &'_ Lists)| {
-            let parts: Vec<Extent> = lists.rooms.within(room).collect();
+    fn in_slots(&self, slots: Span) -> impl Iterator<Item = (u32, Extent)> + '_ {
+        let of = move |(process, lists): (&u32, &'_ ProcessIndex)| {
+            let parts: Vec<Extent> = lists.by_slot.within(slots).collect();
             let process = *process;
             parts.into_iter().map(move |part| (process, part))
         };
         self.processes.iter().flat_map(of)
     }
 
-    fn wanted(&self, process: u32, part: Extent, urgent: bool) -> Want {
+    fn to_request(&self, process: u32, part: Extent, urgent: bool) -> PageRequest {
         let pages = Span { start: part.offset, end: part.offset + part.span.bytes() };
-        Want { process, pages, urgent, left_bytes: self.left_bytes }
+        PageRequest { process, pages, urgent, left_bytes: self.left_bytes }
     }
 }
 
-fn room_of(extent: Extent) -> Span {
+fn slots_of(extent: Extent) -> Span {
     Span { start: extent.offset, end: extent.offset + extent.span.bytes() }
 }
 
@@ -156,21 +156,21 @@ mod tests {
         Span { start: start * PAGE_BYTES, end: (start + pages) * PAGE_BYTES }
     }
 
-    fn extent(start: u64, pages: u64, room: u64) -> Extent {
-        Extent { span: span(start, pages), offset: room * PAGE_BYTES }
+    fn extent(start: u64, pages: u64, slot: u64) -> Extent {
+        Extent { span: span(start, pages), offset: slot * PAGE_BYTES }
     }
 
     /// Process 1 has 100 pages starting at page 1000, in slots 0..50 and 60..110. Pages 1020..1080 are
     /// missing.
-    fn absent() -> Absent {
+    fn absent() -> AbsentPages {
         let pages = [extent(1000, 50, 0), extent(1050, 50, 60)].into_iter().collect();
         let taken =
-            TakenProcess { pages, missing: [span(1020, 60)].into_iter().collect(), ..Default::default() };
-        Absent::of(&BTreeMap::from([(1, taken)]))
+            ProcessPages { pages, missing: [span(1020, 60)].into_iter().collect(), ..Default::default() };
+        AbsentPages::of(&BTreeMap::from([(1, taken)]))
     }
 
     #[test]
-    fn what_is_present_is_told_from_what_is_not() {
+    fn present_excludes_absent_pages() {
         let absent = absent();
         assert_eq!(absent.present(extent(1000, 50, 0)), [extent(1000, 20, 0)]);
         assert_eq!(absent.present(extent(1020, 10, 20)), []);
@@ -179,12 +179,15 @@ mod tests {
     }
 
     #[test]
-    fn all_is_asked_for_once_and_little_at_a_time() {
+    fn prefetches_each_page_once_in_small_requests() {
         let mut absent = absent();
         let mut fetched = Ranges::new();
-        while let Some(want) = absent.next() {
-            assert!(want.process == 1 && !want.urgent && want.pages.bytes() <= WANT_BYTES);
-            assert!(fetched.intersect(&Ranges::from_iter([want.pages])).is_empty(), "requested twice: {want:?}");
+        while let Some(want) = absent.next_prefetch() {
+            assert!(want.process == 1 && !want.urgent && want.pages.bytes() <= REQUEST_BYTES_MAX);
+            assert!(
+                fetched.intersect(&Ranges::from_iter([want.pages])).is_empty(),
+                "requested twice: {want:?}"
+            );
             fetched.insert(want.pages);
             absent.arrived(1, want.pages);
         }
@@ -194,17 +197,20 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_asks_again_only_after_the_line_broke() {
+    fn urgent_requests_repeat_only_after_disconnect() {
         let mut absent = absent();
-        let asked_ahead = absent.next().unwrap();
-        let wants = absent.want(extent(1016, 16, 16));
+        let asked_ahead = absent.next_prefetch().unwrap();
+        let wants = absent.request_urgent(extent(1016, 16, 16));
         assert_eq!(
             wants.iter().map(|want| (want.pages, want.urgent)).collect::<Vec<_>>(),
             [(span(1020, 12), true)]
         );
-        assert_eq!((asked_ahead.pages, absent.want(extent(1016, 16, 16)).len()), (span(1020, 30), 0));
-        absent.forget_asked();
-        assert_eq!(absent.want(extent(1016, 16, 16)), wants);
+        assert_eq!(
+            (asked_ahead.pages, absent.request_urgent(extent(1016, 16, 16)).len()),
+            (span(1020, 30), 0)
+        );
+        absent.forget_requests();
+        assert_eq!(absent.request_urgent(extent(1016, 16, 16)), wants);
         assert_eq!(absent.arrived(1, span(1030, 4)), [extent(1030, 4, 30)]);
         assert_eq!(absent.arrived(1, span(1030, 4)), [], "duplicate pages must be ignored");
         assert_eq!(absent.arrived(2, span(1030, 4)), []);

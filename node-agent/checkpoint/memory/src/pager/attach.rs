@@ -8,18 +8,18 @@ use std::os::unix::fs::FileExt;
 
 use thiserror::Error;
 
-use crate::dirty::maps::{carried, of_files, segments};
-use crate::pages::{Extents, Taken, TakenProcess};
+use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
+use crate::pages::{Extents, ProcessPages, UnsealedStore};
 use checkpoint_process::bounded;
-use checkpoint_process::inject::{InjectError, Visit, visit};
+use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::uffd::{self, Uffd};
 
 use super::present::Presence;
-use super::space::Space;
+use super::space::AddressSpace;
 
 /// Bytes per write when overwriting present pages.
-const PIECE_BYTES: usize = 64 << 10;
+const WRITE_CHUNK_BYTES: usize = 64 << 10;
 
 /// An error while attaching the pager to a restored process. The process must not run.
 #[derive(Debug, Error)]
@@ -31,9 +31,7 @@ pub enum AttachError {
         process: u32,
     },
     /// The page store holds memory for which the restored process has no suitable mapping.
-    #[error(
-        "process {process} has stored memory at {address:#x}, but no suitable mapping at that address"
-    )]
+    #[error("process {process} has stored memory at {address:#x}, but no suitable mapping at that address")]
     NotMapped {
         /// PID in the container.
         process: u32,
@@ -62,9 +60,9 @@ pub enum AttachError {
 
 /// A restored process whose page faults the pager takes over.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Process {
+pub(super) struct RestoredProcess {
     /// PID in the container.
-    pub(super) number: u32,
+    pub(super) container_pid: u32,
     /// PID on the host.
     pub(super) pid: i32,
 }
@@ -72,13 +70,13 @@ pub(super) struct Process {
 /// The userfaultfd and registered ranges of a process that the pager has attached to.
 pub(super) struct Attached {
     uffd: Uffd,
-    ours: Ranges,
+    registered: Ranges,
     /// Pages that must be filled before the process runs, because they won't fault: either the restore or the
     /// kernel has already touched them, or their mapping isn't registered with the userfaultfd.
-    pub(super) at_once: Ranges,
+    pub(super) eager: Ranges,
 }
 
-impl Process {
+impl RestoredProcess {
     /// Registers the ranges that have stored pages with a new userfaultfd, so that a thread touching a
     /// missing page blocks until the pager fills it. Shared memory isn't registered, because other processes
     /// and children that map it would see zeros. Neither are file mappings, where the kernel would read
@@ -86,40 +84,40 @@ impl Process {
     pub(super) fn attach(
         &self,
         device: BorrowedFd<'_>,
-        stored: &TakenProcess,
+        stored: &ProcessPages,
     ) -> Result<Attached, AttachError> {
-        let maps =
-            bounded::text(format!("/proc/{}/maps", self.pid)).map_err(self.step("read the mappings"))?;
-        let memory: Ranges = carried(&maps).into_iter().collect();
+        let maps = bounded::read_to_string(format!("/proc/{}/maps", self.pid))
+            .map_err(self.step("read the mappings"))?;
+        let memory: Ranges = private_anonymous(&maps).into_iter().collect();
         let shared = segments(&maps).into_iter().map(|segment| segment.span);
-        let unheard: Ranges = shared.chain(of_files(&maps)).collect();
+        let unregistered: Ranges = shared.chain(private_file_mappings(&maps)).collect();
         let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
-        if let Some(lost) = pages.subtract(&memory).subtract(&unheard).iter().next() {
-            return Err(AttachError::NotMapped { process: self.number, address: lost.start });
+        if let Some(lost) = pages.subtract(&memory).subtract(&unregistered).iter().next() {
+            return Err(AttachError::NotMapped { process: self.container_pid, address: lost.start });
         }
-        let fd = visit(self.pid, |visit| new_uffd(visit, device));
-        let fd = fd.map_err(|cause| AttachError::Inject { process: self.number, cause })?;
-        let carried = stored.carried.intersect(&memory);
-        let uffd = Uffd::begin(fd).map_err(self.step("enable the userfaultfd events"))?;
-        let (ours, others) = self.register(&uffd, &carried, &stored.pages)?;
-        let at_once = self.present(&carried)?.union(&others).union(&pages.intersect(&unheard));
-        Ok(Attached { uffd, ours, at_once })
+        let fd = inject_syscalls(self.pid, |visit| new_uffd(visit, device));
+        let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
+        let carried = stored.excluded.intersect(&memory);
+        let uffd = Uffd::new(fd).map_err(self.step("enable the userfaultfd events"))?;
+        let (registered, others) = self.register(&uffd, &carried, &stored.pages)?;
+        let eager = self.present(&carried)?.union(&others).union(&pages.intersect(&unregistered));
+        Ok(Attached { uffd, registered, eager })
     }
 
     /// Fills the pages that must be present before the process runs. They must already be in the store.
     pub(super) fn complete(
         &self,
         attached: Attached,
-        stored: &TakenProcess,
-        store: &Taken,
-    ) -> Result<(Uffd, Space), AttachError> {
+        stored: &ProcessPages,
+        store: &UnsealedStore,
+    ) -> Result<(Uffd, AddressSpace), AttachError> {
         let mut missing = stored.pages.clone();
         let memory = self.memory()?;
-        for span in attached.at_once.iter() {
+        for span in attached.eager.iter() {
             self.overwrite(&memory, span, &missing, store)?;
             missing.remove(span);
         }
-        Ok((attached.uffd, Space::new(missing, attached.ours)))
+        Ok((attached.uffd, AddressSpace::new(missing, attached.registered)))
     }
 
     /// Registers the mappings that have stored pages. Returns the registered ranges, and the stored pages in
@@ -147,7 +145,7 @@ impl Process {
     /// Returns the pages in `ranges` that are already present in the process.
     fn present(&self, ranges: &Ranges) -> Result<Ranges, AttachError> {
         let find = || {
-            let presence = Presence::of(self.pid)?;
+            let presence = Presence::open(self.pid)?;
             let mut found = Ranges::new();
             ranges.iter().try_for_each(|span| presence.find(span, &mut found))?;
             Ok(found)
@@ -167,10 +165,10 @@ impl Process {
         memory: &File,
         present: Span,
         stored: &Extents,
-        store: &Taken,
+        store: &UnsealedStore,
     ) -> Result<(), AttachError> {
-        for start in (present.start..present.end).step_by(PIECE_BYTES) {
-            let piece = Span { start, end: present.end.min(start + PIECE_BYTES as u64) };
+        for start in (present.start..present.end).step_by(WRITE_CHUNK_BYTES) {
+            let piece = Span { start, end: present.end.min(start + WRITE_CHUNK_BYTES as u64) };
             let mut content = vec![0_u8; usize::try_from(piece.bytes()).unwrap_or_default()];
             for extent in stored.within(piece) {
                 let at = usize::try_from(extent.span.start - start).unwrap_or_default();
@@ -184,21 +182,21 @@ impl Process {
     }
 
     fn step(&self, step: &'static str) -> impl FnOnce(io::Error) -> AttachError {
-        let process = self.number;
+        let process = self.container_pid;
         move |cause| AttachError::Step { step, process, cause }
     }
 }
 
 /// Creates a userfaultfd by syscall injection, because a userfaultfd is bound to the address space of its
 /// creator. The permission comes from the `/dev/userfaultfd` descriptor that the pager opened.
-fn new_uffd(visit: &mut Visit, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
-    let device = visit.hand_over(device)?;
+fn new_uffd(visit: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
+    let device = visit.install_fd(device)?;
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK).unsigned_abs();
     let made =
-        visit.call(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
+        visit.syscall(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
     visit.close(device)?;
     let number = i32::try_from(made?).unwrap_or(-1);
-    let fetched = visit.fetch(number);
+    let fetched = visit.duplicate_fd(number);
     visit.close(number)?;
     fetched
 }

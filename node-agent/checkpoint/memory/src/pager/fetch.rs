@@ -13,38 +13,38 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
-use crate::pages::{Extent, Taken};
+use crate::pages::{Extent, UnsealedStore};
 use checkpoint_process::ranges::Span;
 use checkpoint_process::sys::fork::adopt;
 
-use super::absent::Absent;
+use super::absent::AbsentPages;
 use super::serve::ServeError;
-use super::supply::{Line, Supply, Want};
+use super::supply::{PageRequest, PageResponse, PagerConnection};
 
 /// The pager's state for fetching absent pages through the node agent.
 pub(super) struct Fetcher<'a> {
-    absent: Absent,
+    absent: AbsentPages,
     shim: &'a OwnedFd,
-    line: Option<Line>,
+    connection: Option<PagerConnection>,
     /// Requests waiting to be sent on the connection.
-    unsaid: VecDeque<Want>,
+    outbox: VecDeque<PageRequest>,
     buffer: Vec<u8>,
 }
 
 impl<'a> Fetcher<'a> {
-    pub(super) fn new(absent: Absent, shim: &'a OwnedFd) -> Self {
-        Self { absent, shim, line: None, unsaid: VecDeque::new(), buffer: Vec::new() }
+    pub(super) fn new(absent: AbsentPages, shim: &'a OwnedFd) -> Self {
+        Self { absent, shim, connection: None, outbox: VecDeque::new(), buffer: Vec::new() }
     }
 
     /// Whether any pages must still be fetched.
-    pub(super) fn lacks_something(&self) -> bool {
+    pub(super) fn has_absent_pages(&self) -> bool {
         !self.absent.is_empty()
     }
 
     /// Returns the descriptors to poll: the shim's socket and the agent connection.
-    pub(super) fn news(&self) -> impl Iterator<Item = PollFd<'_>> {
-        let of_line = if self.unsaid.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
-        let line = self.line.as_ref().map(|line| PollFd::new(line, of_line));
+    pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
+        let of_line = if self.outbox.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
+        let line = self.connection.as_ref().map(|line| PollFd::new(line, of_line));
         std::iter::once(PollFd::new(self.shim, PollFlags::IN)).chain(line)
     }
 
@@ -54,118 +54,118 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Requests `extent` urgently, because a thread is blocked on it.
-    pub(super) fn want(&mut self, extent: Extent) {
-        if self.line.is_some() {
-            self.unsaid.extend(self.absent.want(extent));
-            self.say();
+    pub(super) fn request_urgent(&mut self, extent: Extent) {
+        if self.connection.is_some() {
+            self.outbox.extend(self.absent.request_urgent(extent));
+            self.flush();
         }
     }
 
     /// Blocks until all of `extents` are in the store.
-    pub(super) fn fetch(&mut self, store: &Taken, extents: &[Extent]) -> Result<(), ServeError> {
+    pub(super) fn fetch(&mut self, store: &UnsealedStore, extents: &[Extent]) -> Result<(), ServeError> {
         let lacks = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
         while extents.iter().any(|extent| lacks(self, extent)) {
-            extents.iter().for_each(|extent| self.want(*extent));
-            let mut fds: Vec<PollFd<'_>> = self.news().collect();
+            extents.iter().for_each(|extent| self.request_urgent(*extent));
+            let mut fds: Vec<PollFd<'_>> = self.poll_fds().collect();
             match poll(&mut fds, None) {
                 Ok(_) | Err(Errno::INTR) => {}
-                Err(errno) => return Err(ServeError::Hear(errno.into())),
+                Err(errno) => return Err(ServeError::ReadEvents(errno.into())),
             }
             drop(fds);
-            self.listen(store)?;
+            self.receive(store)?;
         }
         Ok(())
     }
 
     /// Processes pending messages from the shim and the agent, stores the received pages, and requests more.
     /// Returns the received pages by their addresses on the source.
-    pub(super) fn listen(&mut self, store: &Taken) -> Result<Vec<Span>, ServeError> {
-        while let Some(number) = self.handed_over() {
-            self.hang_up();
-            self.line = Some(Line::new(adopt(number)));
+    pub(super) fn receive(&mut self, store: &UnsealedStore) -> Result<Vec<Span>, ServeError> {
+        while let Some(number) = self.receive_connection() {
+            self.disconnect();
+            self.connection = Some(PagerConnection::new(adopt(number)));
         }
-        let mut came = Vec::new();
-        while let Some(line) = self.line.take() {
+        let mut received = Vec::new();
+        while let Some(line) = self.connection.take() {
             let mut buffer = std::mem::take(&mut self.buffer);
-            let supplied = line.supplied(&mut buffer);
-            let goes_on = match supplied {
+            let supplied = line.recv_response(&mut buffer);
+            let is_connected = match supplied {
                 Ok(Some(supply)) => {
-                    came.extend(self.store(store, supply)?);
+                    received.extend(self.store(store, supply)?);
                     true
                 }
                 Err(ref cause) if cause.kind() == io::ErrorKind::WouldBlock => {
-                    self.line = Some(line);
+                    self.connection = Some(line);
                     break;
                 }
                 Ok(None) | Err(_) => false,
             };
             self.buffer = buffer;
-            if goes_on {
-                self.line = Some(line);
+            if is_connected {
+                self.connection = Some(line);
             } else {
-                self.hang_up();
+                self.disconnect();
             }
         }
-        self.say();
-        self.ask_ahead();
-        Ok(came)
+        self.flush();
+        self.prefetch();
+        Ok(received)
     }
 
     /// Receives the descriptor number of a new agent connection from the shim. The pager takes ownership of
     /// the descriptor.
-    fn handed_over(&self) -> Option<RawFd> {
+    fn receive_connection(&self) -> Option<RawFd> {
         let mut bytes = [0; size_of::<RawFd>()];
         let (length, _) = recv(self.shim, &mut bytes, RecvFlags::DONTWAIT).ok()?;
         (length == bytes.len()).then(|| RawFd::from_ne_bytes(bytes))
     }
 
-    fn store(&mut self, store: &Taken, supply: Supply<'_>) -> Result<Option<Span>, ServeError> {
+    fn store(&mut self, store: &UnsealedStore, supply: PageResponse<'_>) -> Result<Option<Span>, ServeError> {
         let (process, pages, bytes) = match supply {
-            Supply::Pages { process, address, bytes } => {
+            PageResponse::Pages { process, address, bytes } => {
                 (process, Span { start: address, end: address + bytes.len() as u64 }, bytes)
             }
-            Supply::Zero { process, pages } => (process, pages, &[][..]),
-            Supply::Lost { .. } if self.absent.is_empty() => return Ok(None),
-            Supply::Lost { reason } => return Err(ServeError::Lost(reason.to_owned())),
+            PageResponse::Zero { process, pages } => (process, pages, &[][..]),
+            PageResponse::Lost { .. } if self.absent.is_empty() => return Ok(None),
+            PageResponse::Lost { reason } => return Err(ServeError::Lost(reason.to_owned())),
         };
         for extent in self.absent.arrived(process, pages) {
             let from = size(extent.span.start - pages.start);
             let kept = match bytes.get(from..from + size(extent.span.bytes())) {
                 Some(part) => store.write(extent.offset, part),
                 // Zero the slot, because it may have held another page.
-                None => store.give_up(extent.offset, size(extent.span.bytes())),
+                None => store.discard(extent.offset, size(extent.span.bytes())),
             };
             kept.map_err(ServeError::Store)?;
         }
         Ok(Some(pages))
     }
 
-    fn ask_ahead(&mut self) {
-        while self.line.is_some()
-            && let Some(want) = self.absent.next()
+    fn prefetch(&mut self) {
+        while self.connection.is_some()
+            && let Some(want) = self.absent.next_prefetch()
         {
-            self.unsaid.push_back(want);
-            self.say();
+            self.outbox.push_back(want);
+            self.flush();
         }
     }
 
     /// Sends as many queued requests as possible without blocking, so that a slow agent doesn't delay other
     /// page faults.
-    fn say(&mut self) {
-        while let (Some(line), Some(want)) = (&self.line, self.unsaid.front()) {
-            match line.want(want) {
-                Ok(()) => drop(self.unsaid.pop_front()),
+    fn flush(&mut self) {
+        while let (Some(line), Some(want)) = (&self.connection, self.outbox.front()) {
+            match line.send_request(want) {
+                Ok(()) => drop(self.outbox.pop_front()),
                 Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => return,
-                Err(_) => self.hang_up(),
+                Err(_) => self.disconnect(),
             }
         }
     }
 
     /// Drops the connection. All outstanding pages are requested again on the next one.
-    fn hang_up(&mut self) {
-        self.line = None;
-        self.unsaid.clear();
-        self.absent.forget_asked();
+    fn disconnect(&mut self) {
+        self.connection = None;
+        self.outbox.clear();
+        self.absent.forget_requests();
     }
 }
 

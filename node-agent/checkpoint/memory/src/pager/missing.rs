@@ -11,17 +11,17 @@ use checkpoint_process::ranges::Span;
 
 /// Initial number of extents per chunk. A chunk is split when it exceeds twice this size. Tests use tiny
 /// chunks to exercise the chunk boundaries.
-const PIECE_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
+const CHUNK_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
 
 /// The missing pages of an address space, as non-empty shared chunks in ascending order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Missing(Vec<Rc<Extents>>);
+pub(super) struct MissingPages(Vec<Rc<Extents>>);
 
-impl Missing {
+impl MissingPages {
     pub(super) fn new(all: &Extents) -> Self {
         let mut rest = all.iter();
         let pieces =
-            std::iter::repeat_with(|| Rc::new(rest.by_ref().take(PIECE_EXTENTS).collect::<Extents>()));
+            std::iter::repeat_with(|| Rc::new(rest.by_ref().take(CHUNK_EXTENTS).collect::<Extents>()));
         Self(pieces.take_while(|piece| !piece.is_empty()).collect())
     }
 
@@ -41,7 +41,7 @@ impl Missing {
         }
         let at = self.touching(extent.span).start;
         Rc::make_mut(&mut self.0[at]).insert(extent);
-        self.tidy(at);
+        self.rebalance(at);
     }
 
     /// Removes the pages of `span`, and returns those that were missing, in no particular order.
@@ -50,7 +50,7 @@ impl Missing {
         for at in self.touching(span).rev() {
             if self.0[at].within(span).next().is_some() {
                 removed.extend(Rc::make_mut(&mut self.0[at]).remove(span));
-                self.tidy(at);
+                self.rebalance(at);
             }
         }
         removed
@@ -66,8 +66,8 @@ impl Missing {
     }
 
     /// Removes the chunk at index `at` if it is empty, or splits it if it is too large.
-    fn tidy(&mut self, at: usize) {
-        if !(1..=2 * PIECE_EXTENTS).contains(&self.0[at].len()) {
+    fn rebalance(&mut self, at: usize) {
+        if !(1..=2 * CHUNK_EXTENTS).contains(&self.0[at].len()) {
             let parts = Self::new(&self.0[at]).0;
             self.0.splice(at..=at, parts);
         }

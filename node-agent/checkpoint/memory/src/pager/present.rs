@@ -7,16 +7,18 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::pagemap::{GUARD_ENTRY, Region, Scan, category, known_guard};
+use checkpoint_process::sys::pagemap::{
+    GUARD_ENTRY, PageRegion, PagemapScan, category, supported_guard_category,
+};
 
 /// Number of regions fetched per `PAGEMAP_SCAN` call.
-const REGIONS: usize = 256;
+const REGIONS_PER_SCAN: usize = 256;
 
 /// Number of pagemap entries per read, on kernels without `PAGEMAP_SCAN`.
-const ENTRIES: usize = 8192;
+const ENTRIES_PER_READ: usize = 8192;
 
 /// The pagemap bits for a page that is in RAM or in swap (proc_pid_pagemap(5)).
-const THERE: u64 = 1 << 63 | 1 << 62;
+const PRESENT_OR_SWAPPED: u64 = 1 << 63 | 1 << 62;
 
 /// An open `/proc/PID/pagemap`, for finding present pages.
 pub(super) struct Presence {
@@ -24,7 +26,7 @@ pub(super) struct Presence {
 }
 
 impl Presence {
-    pub(super) fn of(pid: i32) -> io::Result<Self> {
+    pub(super) fn open(pid: i32) -> io::Result<Self> {
         Ok(Self { pagemap: File::open(format!("/proc/{pid}/pagemap"))? })
     }
 
@@ -38,15 +40,15 @@ impl Presence {
     }
 
     fn scan(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
-        let (there, unwanted) = (category::PRESENT | category::SWAPPED, known_guard());
-        let scan = Scan {
+        let (there, unwanted) = (category::PRESENT | category::SWAPPED, supported_guard_category());
+        let scan = PagemapScan {
             category_inverted: unwanted,
             category_mask: unwanted,
             category_anyof_mask: there,
             return_mask: there,
-            ..Scan::default()
+            ..PagemapScan::default()
         };
-        let mut regions = [Region::default(); REGIONS];
+        let mut regions = [PageRegion::default(); REGIONS_PER_SCAN];
         let mut rest = span;
         while !rest.is_empty() {
             let (count, end) = scan.run(self.pagemap.as_fd(), rest, &mut regions)?;
@@ -58,14 +60,14 @@ impl Presence {
     }
 
     fn read(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
-        let mut entries = [0_u8; ENTRIES * 8];
-        for start in (span.start..span.end).step_by(ENTRIES * 4096) {
-            let pages = (span.end - start).div_ceil(PAGE_BYTES).min(ENTRIES as u64);
-            let wanted = &mut entries[..usize::try_from(pages).unwrap_or(ENTRIES) * 8];
+        let mut entries = [0_u8; ENTRIES_PER_READ * 8];
+        for start in (span.start..span.end).step_by(ENTRIES_PER_READ * 4096) {
+            let pages = (span.end - start).div_ceil(PAGE_BYTES).min(ENTRIES_PER_READ as u64);
+            let wanted = &mut entries[..usize::try_from(pages).unwrap_or(ENTRIES_PER_READ) * 8];
             self.pagemap.read_exact_at(wanted, start / PAGE_BYTES * 8)?;
             for (start, entry) in (start..).step_by(4096).zip(wanted.as_chunks::<8>().0) {
                 let entry = u64::from_ne_bytes(*entry);
-                if entry & THERE != 0 && entry & GUARD_ENTRY == 0 {
+                if entry & PRESENT_OR_SWAPPED != 0 && entry & GUARD_ENTRY == 0 {
                     found.insert(Span { start, end: start + PAGE_BYTES });
                 }
             }
@@ -79,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_find_the_same() {
+    fn scan_and_read_agree() {
         let own = i32::try_from(std::process::id()).unwrap();
-        let presence = Presence::of(own).unwrap();
+        let presence = Presence::open(own).unwrap();
         let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
         let (start, end) = maps.lines().find(|line| line.contains(" r-xp ")).unwrap().split_at(12);
         let start = u64::from_str_radix(start, 16).unwrap();

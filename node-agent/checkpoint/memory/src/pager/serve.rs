@@ -1,7 +1,7 @@
 //! The pager's main loop, which handles page faults and fills all other pages in the background.
 
 mod copy;
-mod hear;
+mod events;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,21 +12,21 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use thiserror::Error;
 
-use crate::pages::{Extent, Taken};
+use crate::pages::{Extent, UnsealedStore};
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
 use checkpoint_process::sys::uffd::Uffd;
 
 use super::fetch::Fetcher;
-use super::space::{Answer, Space, WINDOW_BYTES};
-use copy::{PATIENCE, Verdict, broken, judge};
-use hear::{MANY, memory_budget};
+use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
+use copy::{FillOutcome, OUT_OF_MEMORY_TIMEOUT, classify, fill_error};
+use events::{PRUNE_THRESHOLD_MIN, memory_budget};
 
 /// Bytes filled in the background between checks for page faults, which bounds a fault's latency.
 const CHUNK_BYTES: u64 = 128 << 10;
 
 /// How long the main loop waits for events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Pause {
+enum PollTimeout {
     /// Don't wait, because there is more work to do.
     None,
     /// Wait briefly before retrying an operation that the kernel temporarily rejected.
@@ -35,12 +35,12 @@ enum Pause {
     Long,
 }
 
-impl Pause {
+impl PollTimeout {
     fn time(self) -> Timespec {
         let tv_nsec = match self {
-            Pause::None => 0,
-            Pause::Short => 200_000,
-            Pause::Long => 100_000_000,
+            PollTimeout::None => 0,
+            PollTimeout::Short => 200_000,
+            PollTimeout::Long => 100_000_000,
         };
         Timespec { tv_sec: 0, tv_nsec }
     }
@@ -52,7 +52,7 @@ pub enum ServeError {
     #[error("failed to access the page store")]
     Store(#[source] io::Error),
     #[error("failed to read page fault events")]
-    Hear(#[source] io::Error),
+    ReadEvents(#[source] io::Error),
     /// The kernel rejected a page.
     #[error("failed to fill memory at {address:#x}")]
     Fill {
@@ -63,18 +63,20 @@ pub enum ServeError {
     /// The pages that remain on the source can no longer be fetched.
     #[error("the container's memory is lost: {0}")]
     Lost(String),
-    /// The container stayed out of memory for longer than [`PATIENCE`].
-    #[error("failed to fill pages: the container was out of memory for {} s", PATIENCE.as_secs())]
+    /// The container stayed out of memory for longer than [`OUT_OF_MEMORY_TIMEOUT`].
+    #[error("failed to fill pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
     NoMemory,
     /// The pager's bookkeeping exceeded its memory budget, which is needed because the pager isn't charged to
     /// the container's memory limit.
-    #[error("pager exceeded its memory budget: the container forked or changed its mappings too often before its memory was filled")]
+    #[error(
+        "pager exceeded its memory budget: the container forked or changed its mappings too often before its memory was filled"
+    )]
     TooManyChanges,
 }
 
 /// Counters of the pager's work so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct PagerStats {
     /// Number of pages filled.
     pub(super) pages: u64,
     /// Number of page faults handled.
@@ -84,7 +86,7 @@ pub(super) struct Tally {
 /// An address space that is being filled.
 struct Client {
     uffd: Uffd,
-    space: Space,
+    space: AddressSpace,
     /// Addresses of unhandled page faults. A set, because a thread that receives a signal repeats its fault.
     faults: BTreeSet<u64>,
     /// Position of the background fill. As far as known, all missing pages below this address must still be
@@ -93,7 +95,7 @@ struct Client {
     /// Whether pages were fetched or remapped since the cursor was last reset.
     is_cursor_stale: bool,
     /// Whether another process uses the same store pages because of a `fork`.
-    shares: bool,
+    shares_store: bool,
     /// Whether the process is blocked in `fork`, because no file descriptor is free for the child's
     /// userfaultfd.
     stuck: bool,
@@ -101,14 +103,14 @@ struct Client {
 }
 
 impl Client {
-    fn new(uffd: Uffd, space: Space, shares: bool) -> Self {
+    fn new(uffd: Uffd, space: AddressSpace, shares_store: bool) -> Self {
         Self {
             uffd,
             space,
             faults: BTreeSet::new(),
             cursor: 0,
             is_cursor_stale: false,
-            shares,
+            shares_store,
             stuck: false,
             gone: false,
         }
@@ -116,8 +118,8 @@ impl Client {
 }
 
 /// The state of the pager's main loop: all address spaces, and the sources of their pages.
-pub(super) struct Server<'a> {
-    store: Taken,
+pub(super) struct FaultServer<'a> {
+    store: UnsealedStore,
     fetcher: Fetcher<'a>,
     clients: Vec<Client>,
     /// Pidfds of the restored processes.
@@ -126,67 +128,68 @@ pub(super) struct Server<'a> {
     /// addresses.
     fetched: Vec<Span>,
     /// Whether an operation failed temporarily and must be retried.
-    held_up: bool,
+    needs_retry: bool,
     /// Number of address spaces at which the pager next checks for exited processes.
-    many: usize,
+    prune_threshold: usize,
     /// Limit on the pager's own memory usage.
     budget_bytes: u64,
     buffer: Vec<u8>,
-    tally: Tally,
-    short_since: Option<Instant>,
+    stats: PagerStats,
+    out_of_memory_since: Option<Instant>,
 }
 
-impl<'a> Server<'a> {
+impl<'a> FaultServer<'a> {
     pub(super) fn new(
-        store: Taken,
+        store: UnsealedStore,
         fetcher: Fetcher<'a>,
-        spaces: Vec<(Uffd, Space)>,
+        spaces: Vec<(Uffd, AddressSpace)>,
         processes: Vec<OwnedFd>,
     ) -> Self {
         let budget_bytes = memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
         let client = |(uffd, space)| Client::new(uffd, space, false);
         let clients = spaces.into_iter().map(client).collect();
-        let buffer = vec![0; usize::try_from(CHUNK_BYTES.max(WINDOW_BYTES)).unwrap_or_default()];
+        let buffer = vec![0; usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()];
         let fetched = Vec::new();
-        let tally = Tally::default();
+        let stats = PagerStats::default();
         Self {
             store,
             fetcher,
             clients,
             processes,
             fetched,
-            held_up: false,
-            many: MANY,
+            needs_retry: false,
+            prune_threshold: PRUNE_THRESHOLD_MIN,
             budget_bytes,
             buffer,
-            tally,
-            short_since: None,
+            stats,
+            out_of_memory_since: None,
         }
     }
 
     /// Fills pages until none is missing or all processes have exited.
-    pub(super) fn run(&mut self) -> Result<Tally, ServeError> {
-        let mut pause = Pause::None;
+    pub(super) fn run(&mut self) -> Result<PagerStats, ServeError> {
+        let mut pause = PollTimeout::None;
         loop {
-            self.clients.retain(|client| !client.gone && !client.space.is_full());
-            if self.clients.is_empty() || (pause != Pause::None && self.all_ended()) {
-                return Ok(self.tally);
+            self.clients.retain(|client| !client.gone && !client.space.is_filled());
+            if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {
+                return Ok(self.stats);
             }
-            self.held_up = false;
-            self.listen(pause)?;
-            let answered = self.answer_faults()?;
+            self.needs_retry = false;
+            self.poll_events(pause)?;
+            let answered = self.handle_faults()?;
             let filled = self.fill_fetched()? || self.fill_some()?;
-            pause = match (answered && filled, filled || self.held_up || !self.fetcher.lacks_something()) {
-                (true, _) => Pause::None,
-                (false, true) => Pause::Short,
-                (false, false) => Pause::Long,
+            pause = match (answered && filled, filled || self.needs_retry || !self.fetcher.has_absent_pages())
+            {
+                (true, _) => PollTimeout::None,
+                (false, true) => PollTimeout::Short,
+                (false, false) => PollTimeout::Long,
             };
         }
     }
 
     /// Whether all restored processes have exited. Their descendants are covered too, because they die with
     /// the container's init.
-    fn all_ended(&self) -> bool {
+    fn all_exited(&self) -> bool {
         let ended = |process| {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
             poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
@@ -195,12 +198,12 @@ impl<'a> Server<'a> {
     }
 
     /// Handles all pending page faults. Returns whether all were resolved.
-    fn answer_faults(&mut self) -> Result<bool, ServeError> {
+    fn handle_faults(&mut self) -> Result<bool, ServeError> {
         let mut all = true;
         for at in 0..self.clients.len() {
             for address in std::mem::take(&mut self.clients[at].faults) {
-                if self.answer(at, address)? {
-                    self.tally.faults += 1;
+                if self.handle_fault(at, address)? {
+                    self.stats.faults += 1;
                 } else {
                     self.clients[at].faults.insert(address);
                     all = false;
@@ -211,43 +214,44 @@ impl<'a> Server<'a> {
     }
 
     /// Handles one page fault. Returns false if it must be retried.
-    fn answer(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
+    fn handle_fault(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
         let client = &self.clients[at];
         let page = Span { start: address, end: address + PAGE_BYTES };
-        let verdict = match client.space.answer(address) {
-            Answer::Copy(extent) => {
+        let verdict = match client.space.fault_action(address) {
+            FaultAction::Copy(extent) => {
                 let parts = self.fetcher.present(extent);
                 let Some(extent) = parts.into_iter().find(|part| !part.within(page).span.is_empty()) else {
-                    self.fetcher.want(extent);
+                    self.fetcher.request_urgent(extent);
                     return Ok(false);
                 };
                 match self.copy(at, extent)? {
                     // Some neighboring pages can't be filled, so try the faulting page alone.
-                    Verdict::Apart => self.copy(at, extent.within(page))?,
+                    FillOutcome::MappingChanged => self.copy(at, extent.within(page))?,
                     verdict => verdict,
                 }
             }
-            Answer::Zero => {
-                client.uffd.zero(address).map_or_else(|stopped| judge(stopped.cause), |()| Verdict::There)
-            }
-            Answer::Later => Verdict::Again,
+            FaultAction::Zero => client
+                .uffd
+                .zero(address)
+                .map_or_else(|stopped| classify(stopped.cause), |()| FillOutcome::Filled),
+            FaultAction::Later => FillOutcome::Retry,
         };
         match verdict {
-            Verdict::There | Verdict::Apart => {
+            FillOutcome::Filled | FillOutcome::MappingChanged => {
                 // The page may have been present already, or be unmapped. Wake the thread so that it retries
                 // the access.
                 let _gone = self.clients[at].uffd.wake(page);
                 Ok(true)
             }
-            Verdict::Gone => {
+            FillOutcome::ProcessGone => {
                 self.clients[at].gone = true;
                 Ok(true)
             }
-            Verdict::Again | Verdict::Short => {
-                self.held_up = true;
+            FillOutcome::Retry | FillOutcome::OutOfMemory => {
+                self.needs_retry = true;
                 Ok(false)
             }
-            Verdict::Broken => Err(broken(address, Errno::INVAL)),
+            FillOutcome::Unexpected => Err(fill_error(address, Errno::INVAL)),
         }
     }
 
@@ -279,7 +283,7 @@ impl<'a> Server<'a> {
     /// Returns the next missing pages of an address space that are available in the store.
     fn next(&mut self, at: usize) -> Option<Extent> {
         let client = &mut self.clients[at];
-        if !self.fetcher.lacks_something() {
+        if !self.fetcher.has_absent_pages() {
             client.cursor = 0;
         }
         while let Some(next) = client.space.next(client.cursor, CHUNK_BYTES).filter(|_| !client.gone) {
@@ -294,14 +298,16 @@ impl<'a> Server<'a> {
     /// Fills `extent` from the store. Returns whether that succeeded.
     fn fill(&mut self, at: usize, extent: Extent) -> Result<bool, ServeError> {
         let verdict = match self.copy(at, extent)? {
-            Verdict::Apart => self.copy_singly(at, extent)?,
+            FillOutcome::MappingChanged => self.copy_page_by_page(at, extent)?,
             verdict => verdict,
         };
         match verdict {
-            Verdict::There => return Ok(true),
-            Verdict::Gone => self.clients[at].gone = true,
-            Verdict::Again | Verdict::Apart | Verdict::Short => self.held_up = true,
-            Verdict::Broken => return Err(broken(extent.span.start, Errno::INVAL)),
+            FillOutcome::Filled => return Ok(true),
+            FillOutcome::ProcessGone => self.clients[at].gone = true,
+            FillOutcome::Retry | FillOutcome::MappingChanged | FillOutcome::OutOfMemory => {
+                self.needs_retry = true
+            }
+            FillOutcome::Unexpected => return Err(fill_error(extent.span.start, Errno::INVAL)),
         }
         Ok(false)
     }

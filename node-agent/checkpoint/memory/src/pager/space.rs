@@ -13,17 +13,17 @@
 //!
 //! Until the outstanding event is read, the kernel rejects all attempts to fill pages in this address space.
 
-use super::missing::Missing;
+use super::missing::MissingPages;
 use crate::pages::{Extent, Extents};
 use checkpoint_process::ranges::{Ranges, Span};
 
 /// Size of the aligned window that is filled around a page fault, as far as its pages are missing and
 /// contiguous in the store.
-pub(super) const WINDOW_BYTES: u64 = 64 << 10;
+pub(super) const FAULT_WINDOW_BYTES: u64 = 64 << 10;
 
 /// A change that a process makes to its address space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum MappingChange {
     /// The pages were discarded, and now read as zeros.
     Removed(Span),
     /// The range was unmapped.
@@ -35,7 +35,7 @@ pub(super) enum Change {
 
 /// How to handle a page fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum FaultAction {
     /// Fill these pages from the store.
     Copy(Extent),
     /// Fill the page with zeros, because it was never stored or has been discarded.
@@ -46,32 +46,32 @@ pub(super) enum Answer {
 
 /// The missing pages and registered ranges of one address space.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Space {
-    missing: Missing,
+pub(super) struct AddressSpace {
+    missing: MissingPages,
     /// The ranges registered with the userfaultfd, according to the events read so far.
-    ours: Ranges,
+    registered: Ranges,
     /// Registered ranges whose memory was moved elsewhere by `mremap`.
-    left: Ranges,
-    waiting: Vec<Arrival>,
+    vacated: Ranges,
+    deferred: Vec<DeferredRemap>,
 }
 
 /// An `mremap` that is deferred because its destination still appears occupied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Arrival {
+struct DeferredRemap {
     at: Span,
     missing: Extents,
 }
 
-impl Space {
-    /// Creates an address space with the `missing` pages to fill, and the ranges `ours` registered with the
+impl AddressSpace {
+    /// Creates an address space with the `missing` pages to fill, and the ranges `registered` registered with the
     /// userfaultfd.
-    pub(super) fn new(missing: Extents, ours: Ranges) -> Self {
-        Self { missing: Missing::new(&missing), ours, ..Self::default() }
+    pub(super) fn new(missing: Extents, registered: Ranges) -> Self {
+        Self { missing: MissingPages::new(&missing), registered, ..Self::default() }
     }
 
     /// Whether all pages are filled.
-    pub(super) fn is_full(&self) -> bool {
-        self.missing.is_empty() && self.waiting.is_empty()
+    pub(super) fn is_filled(&self) -> bool {
+        self.missing.is_empty() && self.deferred.is_empty()
     }
 
     /// Returns the number of missing bytes, excluding deferred remaps.
@@ -80,16 +80,16 @@ impl Space {
     }
 
     /// Decides how to handle a page fault at `address`.
-    pub(super) fn answer(&self, address: u64) -> Answer {
-        if self.waiting.iter().any(|arrival| holds(arrival.at, address)) {
-            return Answer::Later;
+    pub(super) fn fault_action(&self, address: u64) -> FaultAction {
+        if self.deferred.iter().any(|arrival| holds(arrival.at, address)) {
+            return FaultAction::Later;
         }
-        let start = address / WINDOW_BYTES * WINDOW_BYTES;
-        let window = Span { start, end: start + WINDOW_BYTES };
+        let start = address / FAULT_WINDOW_BYTES * FAULT_WINDOW_BYTES;
+        let window = Span { start, end: start + FAULT_WINDOW_BYTES };
         self.missing
             .within(window)
             .find(|extent| holds(extent.span, address))
-            .map_or(Answer::Zero, Answer::Copy)
+            .map_or(FaultAction::Zero, FaultAction::Copy)
     }
 
     /// Returns the next missing pages to fill in the background: at most `bytes`, at or after the address
@@ -106,53 +106,53 @@ impl Space {
     }
 
     /// Records that the pages in `span` are filled, or can no longer be filled.
-    pub(super) fn done(&mut self, span: Span) {
+    pub(super) fn mark_done(&mut self, span: Span) {
         self.missing.remove(span);
     }
 
     /// Applies a userfaultfd event to the set of missing pages.
-    pub(super) fn apply(&mut self, change: Change) {
+    pub(super) fn apply(&mut self, change: MappingChange) {
         match change {
-            Change::Removed(span) => {
+            MappingChange::Removed(span) => {
                 self.missing.remove(span);
-                self.waiting.iter_mut().for_each(|arrival| drop(arrival.missing.remove(span)));
+                self.deferred.iter_mut().for_each(|arrival| drop(arrival.missing.remove(span)));
             }
-            Change::Unmapped(span) => {
+            MappingChange::Unmapped(span) => {
                 self.missing.remove(span);
-                self.ours.remove(span);
-                self.left.remove(span);
+                self.registered.remove(span);
+                self.vacated.remove(span);
             }
-            Change::Moved { from, to } => {
+            MappingChange::Moved { from, to } => {
                 let shift = |span: Span| Span {
                     start: span.start - from.start + to,
                     end: span.end - from.start + to,
                 };
                 let moved = self.take(from).into_iter();
                 let missing = moved.map(|extent| Extent { span: shift(extent.span), ..extent }).collect();
-                self.waiting.push(Arrival { at: shift(from), missing });
+                self.deferred.push(DeferredRemap { at: shift(from), missing });
             }
         }
-        self.settle();
+        self.apply_deferred();
     }
 
     /// Removes and returns the missing pages in the source range of an `mremap`. If an earlier remap already
     /// vacated that range, takes the pages of the deferred remaps into it instead.
     fn take(&mut self, from: Span) -> Vec<Extent> {
-        if self.left.within(from).next().is_some() {
-            return self.waiting.iter_mut().flat_map(|arrival| arrival.missing.remove(from)).collect();
+        if self.vacated.within(from).next().is_some() {
+            return self.deferred.iter_mut().flat_map(|arrival| arrival.missing.remove(from)).collect();
         }
-        self.left.insert(from);
+        self.vacated.insert(from);
         self.missing.remove(from)
     }
 
     /// Applies the deferred remaps whose destination has become free.
-    fn settle(&mut self) {
-        for arrival in std::mem::take(&mut self.waiting) {
-            if self.ours.within(arrival.at).any(|taken| !taken.is_empty()) {
-                self.waiting.push(arrival);
+    fn apply_deferred(&mut self) {
+        for arrival in std::mem::take(&mut self.deferred) {
+            if self.registered.within(arrival.at).any(|taken| !taken.is_empty()) {
+                self.deferred.push(arrival);
                 continue;
             }
-            self.ours.insert(arrival.at);
+            self.registered.insert(arrival.at);
             arrival.missing.iter().for_each(|extent| self.missing.insert(extent));
         }
     }
@@ -181,81 +181,81 @@ mod tests {
     }
 
     /// An address space with 64 missing pages at address 0, stored from slot 100 on.
-    fn space() -> Space {
-        Space::new([extent(0, 64, 100)].into_iter().collect(), [span(0, 64)].into_iter().collect())
+    fn space() -> AddressSpace {
+        AddressSpace::new([extent(0, 64, 100)].into_iter().collect(), [span(0, 64)].into_iter().collect())
     }
 
-    fn moved(from: u64, pages: u64, to: u64) -> Change {
-        Change::Moved { from: span(from, pages), to: to * PAGE_BYTES }
+    fn moved(from: u64, pages: u64, to: u64) -> MappingChange {
+        MappingChange::Moved { from: span(from, pages), to: to * PAGE_BYTES }
     }
 
     #[track_caller]
-    fn check(changes: &[Change], page: u64, expected: Answer) {
+    fn check(changes: &[MappingChange], page: u64, expected: FaultAction) {
         let mut space = space();
         changes.iter().for_each(|change| space.apply(*change));
-        assert_eq!(space.answer(page * PAGE_BYTES), expected, "{changes:?}");
+        assert_eq!(space.fault_action(page * PAGE_BYTES), expected, "{changes:?}");
     }
 
     #[test]
-    fn a_fault_is_answered_with_what_is_missing_around_it() {
-        check(&[], 0, Answer::Copy(extent(0, 16, 100)));
-        check(&[], 20, Answer::Copy(extent(16, 16, 116)));
-        check(&[], 64, Answer::Zero);
-        check(&[Change::Removed(span(18, 1))], 17, Answer::Copy(extent(16, 2, 116)));
-        check(&[Change::Removed(span(18, 1))], 18, Answer::Zero);
-        check(&[Change::Unmapped(span(0, 20))], 20, Answer::Copy(extent(20, 12, 120)));
-        check(&[moved(0, 8, 200)], 201, Answer::Copy(extent(200, 8, 100)));
-        check(&[moved(0, 8, 200)], 1, Answer::Zero);
+    fn fault_fills_surrounding_window() {
+        check(&[], 0, FaultAction::Copy(extent(0, 16, 100)));
+        check(&[], 20, FaultAction::Copy(extent(16, 16, 116)));
+        check(&[], 64, FaultAction::Zero);
+        check(&[MappingChange::Removed(span(18, 1))], 17, FaultAction::Copy(extent(16, 2, 116)));
+        check(&[MappingChange::Removed(span(18, 1))], 18, FaultAction::Zero);
+        check(&[MappingChange::Unmapped(span(0, 20))], 20, FaultAction::Copy(extent(20, 12, 120)));
+        check(&[moved(0, 8, 200)], 201, FaultAction::Copy(extent(200, 8, 100)));
+        check(&[moved(0, 8, 200)], 1, FaultAction::Zero);
     }
 
     #[test]
-    fn a_move_that_is_reported_early_waits_for_its_place() {
+    fn early_remap_waits_for_unmap() {
         // One thread unmaps 32..40 and another remaps 0..8 there, but the events arrive in reverse order.
-        let unmapped = Change::Unmapped(span(32, 8));
-        check(&[moved(0, 8, 32)], 33, Answer::Later);
-        check(&[moved(0, 8, 32), unmapped], 33, Answer::Copy(extent(32, 8, 100)));
+        let unmapped = MappingChange::Unmapped(span(32, 8));
+        check(&[moved(0, 8, 32)], 33, FaultAction::Later);
+        check(&[moved(0, 8, 32), unmapped], 33, FaultAction::Copy(extent(32, 8, 100)));
         // One thread remaps 32..40 elsewhere instead. Its second event arrives late, or both do.
         for moves in [[moved(32, 8, 300), moved(0, 8, 32)], [moved(0, 8, 32), moved(32, 8, 300)]] {
-            check(&moves, 33, Answer::Later);
-            check(&[moves[0], moves[1], unmapped], 33, Answer::Copy(extent(32, 8, 100)));
-            check(&[moves[0], moves[1], unmapped], 301, Answer::Copy(extent(300, 4, 132)));
+            check(&moves, 33, FaultAction::Later);
+            check(&[moves[0], moves[1], unmapped], 33, FaultAction::Copy(extent(32, 8, 100)));
+            check(&[moves[0], moves[1], unmapped], 301, FaultAction::Copy(extent(300, 4, 132)));
         }
         // The incoming memory is remapped again, or discarded, before the unmap event for the old memory
         // arrives.
         let onward = [moved(32, 8, 300), moved(0, 8, 32), moved(32, 8, 400)];
-        check(&onward, 401, Answer::Copy(extent(400, 8, 100)));
-        check(&onward, 301, Answer::Copy(extent(300, 4, 132)));
-        check(&[onward.as_slice(), &[unmapped, unmapped]].concat(), 33, Answer::Zero);
-        check(&[moved(0, 8, 32), Change::Removed(span(33, 1)), unmapped], 33, Answer::Zero);
+        check(&onward, 401, FaultAction::Copy(extent(400, 8, 100)));
+        check(&onward, 301, FaultAction::Copy(extent(300, 4, 132)));
+        check(&[onward.as_slice(), &[unmapped, unmapped]].concat(), 33, FaultAction::Zero);
+        check(&[moved(0, 8, 32), MappingChange::Removed(span(33, 1)), unmapped], 33, FaultAction::Zero);
     }
 
     #[test]
-    fn addresses_that_are_kept_are_zeros() {
-        check(&[moved(0, 8, 200)], 1, Answer::Zero);
-        check(&[moved(0, 8, 200), moved(0, 8, 300)], 201, Answer::Copy(extent(200, 8, 100)));
-        check(&[moved(0, 8, 200), moved(0, 8, 300)], 301, Answer::Zero);
+    fn vacated_range_reads_as_zeros() {
+        check(&[moved(0, 8, 200)], 1, FaultAction::Zero);
+        check(&[moved(0, 8, 200), moved(0, 8, 300)], 201, FaultAction::Copy(extent(200, 8, 100)));
+        check(&[moved(0, 8, 200), moved(0, 8, 300)], 301, FaultAction::Zero);
     }
 
     #[test]
-    fn what_is_done_is_not_done_again() {
+    fn fills_each_page_once() {
         let mut space = space();
         let mut filled = 0;
         while let Some(next) = space.next(0, 10 * PAGE_BYTES) {
             filled += next.span.bytes() / PAGE_BYTES;
-            space.done(next.span);
+            space.mark_done(next.span);
         }
-        assert!(space.is_full() && filled == 64);
+        assert!(space.is_filled() && filled == 64);
     }
 
     /// Reference model: maps each page to its store slot if it is missing, or to `None` for zeros.
     type Model = BTreeMap<u64, Option<u64>>;
 
-    fn perform(model: &mut Model, change: Change) {
+    fn perform(model: &mut Model, change: MappingChange) {
         let pages = |span: Span| span.start / PAGE_BYTES..span.end / PAGE_BYTES;
         match change {
-            Change::Removed(span) => model.range_mut(pages(span)).for_each(|(_, page)| *page = None),
-            Change::Unmapped(span) => model.retain(|page, _| !pages(span).contains(page)),
-            Change::Moved { from, to } => {
+            MappingChange::Removed(span) => model.range_mut(pages(span)).for_each(|(_, page)| *page = None),
+            MappingChange::Unmapped(span) => model.retain(|page, _| !pages(span).contains(page)),
+            MappingChange::Moved { from, to } => {
                 let taken: Vec<(u64, Option<u64>)> = model.extract_if(pages(from), |_, _| true).collect();
                 model.extend(
                     taken
@@ -273,31 +273,31 @@ mod tests {
 
     proptest! {
         #[test]
-        fn follows_what_a_process_does(steps in changes()) {
+        fn matches_reference_model(steps in changes()) {
             let mut space = space();
             let mut model: Model = (0..64).map(|page| (page, Some(page + 100))).collect();
             for (number, (kind, start, pages)) in (1_u64..).zip(steps) {
                 let part = span(start, pages);
                 let change = match kind {
-                    0 => Change::Removed(part),
-                    1 => Change::Unmapped(part),
-                    2 => Change::Moved { from: part, to: number * 1000 * PAGE_BYTES },
+                    0 => MappingChange::Removed(part),
+                    1 => MappingChange::Unmapped(part),
+                    2 => MappingChange::Moved { from: part, to: number * 1000 * PAGE_BYTES },
                     _ => {
-                        space.done(part);
+                        space.mark_done(part);
                         model.range_mut(start..start + pages).for_each(|(_, page)| *page = None);
                         continue;
                     }
                 };
                 space.apply(change);
                 perform(&mut model, change);
-                if let Change::Moved { from, .. } = change {
-                    space.apply(Change::Unmapped(from));
+                if let MappingChange::Moved { from, .. } = change {
+                    space.apply(MappingChange::Unmapped(from));
                 }
                 for (page, content) in &model {
-                    let found = match space.answer(page * PAGE_BYTES) {
-                        Answer::Copy(extent) => Some(extent.within(span(*page, 1)).offset / PAGE_BYTES),
-                        Answer::Zero => None,
-                        Answer::Later => panic!("no remap should be deferred"),
+                    let found = match space.fault_action(page * PAGE_BYTES) {
+                        FaultAction::Copy(extent) => Some(extent.within(span(*page, 1)).offset / PAGE_BYTES),
+                        FaultAction::Zero => None,
+                        FaultAction::Later => panic!("no remap should be deferred"),
                     };
                     prop_assert_eq!(found, *content, "page {}", page);
                 }

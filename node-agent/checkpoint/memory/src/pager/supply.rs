@@ -18,7 +18,7 @@ const HEADER_BYTES: usize = 32;
 
 /// A request from the pager for missing pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Want {
+pub struct PageRequest {
     /// Container PID of the process that owns the pages.
     pub process: u32,
     /// The addresses of the pages on the source.
@@ -29,9 +29,9 @@ pub struct Want {
     pub left_bytes: u64,
 }
 
-/// The agent's response to a [`Want`].
+/// The agent's response to a [`PageRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Supply<'a> {
+pub enum PageResponse<'a> {
     /// Page data, at most [`SUPPLY_BYTES_MAX`] bytes.
     Pages {
         /// Container PID of the process that owns the pages.
@@ -57,21 +57,21 @@ pub enum Supply<'a> {
 /// One end of a connection between pager and agent. All calls are non-blocking, and may fail with
 /// `WouldBlock`.
 #[derive(Debug)]
-pub struct Line(OwnedFd);
+pub struct PagerConnection(OwnedFd);
 
-impl AsFd for Line {
+impl AsFd for PagerConnection {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-impl AsRawFd for Line {
+impl AsRawFd for PagerConnection {
     fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 }
 
-impl Line {
+impl PagerConnection {
     /// Wraps a connected `SOCK_SEQPACKET` socket.
     #[must_use]
     pub fn new(socket: OwnedFd) -> Self {
@@ -82,27 +82,34 @@ impl Line {
     ///
     /// # Errors
     /// Fails if the message is malformed, or with `WouldBlock` if no request is pending.
-    pub fn wanted(&self) -> io::Result<Option<Want>> {
+    pub fn recv_request(&self) -> io::Result<Option<PageRequest>> {
         let mut bytes = [0; HEADER_BYTES];
         if self.receive(&mut bytes)? == 0 {
             return Ok(None);
         }
         let [process, start, end, rest] = numbers(&bytes);
         let pages = Span { start, end };
-        Ok(Some(Want { process: number(process)?, pages, urgent: rest & 1 == 1, left_bytes: rest >> 1 }))
+        Ok(Some(PageRequest {
+            process: number(process)?,
+            pages,
+            urgent: rest & 1 == 1,
+            left_bytes: rest >> 1,
+        }))
     }
 
     /// Agent side: sends a response to the pager.
     ///
     /// # Errors
     /// Fails if the pager has closed the connection, or with `WouldBlock` if the socket buffer is full.
-    pub fn supply(&self, supply: Supply<'_>) -> io::Result<()> {
+    pub fn send_response(&self, supply: PageResponse<'_>) -> io::Result<()> {
         match supply {
-            Supply::Pages { process, address, bytes } => {
+            PageResponse::Pages { process, address, bytes } => {
                 self.send([0, process.into(), address, address + bytes.len() as u64], bytes)
             }
-            Supply::Zero { process, pages } => self.send([1, process.into(), pages.start, pages.end], &[]),
-            Supply::Lost { reason } => {
+            PageResponse::Zero { process, pages } => {
+                self.send([1, process.into(), pages.start, pages.end], &[])
+            }
+            PageResponse::Lost { reason } => {
                 let shown = reason.floor_char_boundary(SUPPLY_BYTES_MAX);
                 self.send([2, 0, 0, 0], &reason.as_bytes()[..shown])
             }
@@ -110,14 +117,14 @@ impl Line {
     }
 
     /// Pager side: sends a request to the agent.
-    pub(super) fn want(&self, want: &Want) -> io::Result<()> {
+    pub(super) fn send_request(&self, want: &PageRequest) -> io::Result<()> {
         let rest = want.left_bytes << 1 | u64::from(want.urgent);
         self.send([want.process.into(), want.pages.start, want.pages.end, rest], &[])
     }
 
     /// Pager side: receives the agent's next response into `buffer`. Returns `None` if the agent has closed
     /// the connection.
-    pub(super) fn supplied<'a>(&self, buffer: &'a mut Vec<u8>) -> io::Result<Option<Supply<'a>>> {
+    pub(super) fn recv_response<'a>(&self, buffer: &'a mut Vec<u8>) -> io::Result<Option<PageResponse<'a>>> {
         buffer.resize(HEADER_BYTES + SUPPLY_BYTES_MAX, 0);
         let length = self.receive(buffer)?;
         let Some((header, bytes)) = buffer[..length].split_first_chunk::<HEADER_BYTES>() else {
@@ -127,10 +134,12 @@ impl Line {
         let (process, pages) = (number(process)?, Span { start, end });
         match kind {
             0 if pages.bytes() == bytes.len() as u64 => {
-                Ok(Some(Supply::Pages { process, address: start, bytes }))
+                Ok(Some(PageResponse::Pages { process, address: start, bytes }))
             }
-            1 => Ok(Some(Supply::Zero { process, pages })),
-            2 => Ok(Some(Supply::Lost { reason: std::str::from_utf8(bytes).map_err(io::Error::other)? })),
+            1 => Ok(Some(PageResponse::Zero { process, pages })),
+            2 => {
+                Ok(Some(PageResponse::Lost { reason: std::str::from_utf8(bytes).map_err(io::Error::other)? }))
+            }
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
@@ -167,31 +176,31 @@ mod tests {
 
     use super::*;
 
-    fn lines() -> (Line, Line) {
+    fn connection_pair() -> (PagerConnection, PagerConnection) {
         let (a, b) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
-        (Line::new(a), Line::new(b))
+        (PagerConnection::new(a), PagerConnection::new(b))
     }
 
     #[test]
-    fn what_is_said_is_heard() {
-        let (pager, agent) = lines();
+    fn messages_round_trip() {
+        let (pager, agent) = connection_pair();
         let pages = Span { start: 0x1000, end: 0x3000 };
-        let want = Want { process: 7, pages, urgent: true, left_bytes: 1 << 40 };
-        pager.want(&want).unwrap();
-        assert_eq!(agent.wanted().unwrap(), Some(want));
+        let want = PageRequest { process: 7, pages, urgent: true, left_bytes: 1 << 40 };
+        pager.send_request(&want).unwrap();
+        assert_eq!(agent.recv_request().unwrap(), Some(want));
         let bytes = vec![5; 0x2000];
         let mut buffer = Vec::new();
         for supply in [
-            Supply::Pages { process: 7, address: 0x1000, bytes: &bytes },
-            Supply::Zero { process: 7, pages },
-            Supply::Lost { reason: "it is gone" },
+            PageResponse::Pages { process: 7, address: 0x1000, bytes: &bytes },
+            PageResponse::Zero { process: 7, pages },
+            PageResponse::Lost { reason: "it is gone" },
         ] {
-            agent.supply(supply).unwrap();
-            assert_eq!(pager.supplied(&mut buffer).unwrap(), Some(supply));
+            agent.send_response(supply).unwrap();
+            assert_eq!(pager.recv_response(&mut buffer).unwrap(), Some(supply));
         }
-        assert_eq!(pager.supplied(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(pager.recv_response(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         drop(agent);
-        assert_eq!(pager.supplied(&mut buffer).unwrap(), None);
+        assert_eq!(pager.recv_response(&mut buffer).unwrap(), None);
     }
 }

@@ -33,12 +33,12 @@ impl Backing {
     }
 
     /// Wraps backing files received from another process.
-    pub(super) fn of(memory: OwnedFd, memory_bytes: u64, spill: Option<OwnedFd>) -> Self {
+    pub(super) fn from_files(memory: OwnedFd, memory_bytes: u64, spill: Option<OwnedFd>) -> Self {
         Self { memory: memory.into(), memory_bytes, spill: spill.map(File::from) }
     }
 
     /// Creates the spill file if offsets up to `end` don't fit in memory.
-    pub(super) fn reach(&mut self, end: u64, spill_dir: &Path) -> io::Result<()> {
+    pub(super) fn ensure_capacity(&mut self, end: u64, spill_dir: &Path) -> io::Result<()> {
         if end > self.memory_bytes && self.spill.is_none() {
             self.spill = Some(unnamed_file(spill_dir)?);
         }

@@ -16,7 +16,7 @@ use checkpoint_process::ranges::{Ranges, Span};
 
 use super::backing::Backing;
 use super::extents::{Extent, Extents};
-use super::{ADDRESS_END, Stored};
+use super::{ADDRESS_END, StoredProcess};
 
 /// Magic number at the start of the index.
 const MAGIC: u64 = u64::from_le_bytes(*b"draypgs2");
@@ -31,17 +31,17 @@ pub struct SealedStore {
 
 /// A page store opened by the pager, which reads pages from it and frees them once they are filled.
 #[derive(Debug)]
-pub struct Taken {
+pub struct UnsealedStore {
     /// Keyed by container PID.
-    pub processes: BTreeMap<u32, TakenProcess>,
+    pub processes: BTreeMap<u32, ProcessPages>,
     backing: Backing,
 }
 
 /// The stored memory of one process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TakenProcess {
+pub struct ProcessPages {
     /// The ranges excluded from the CRIU dump. Pages in them that aren't stored are zero.
-    pub carried: Ranges,
+    pub excluded: Ranges,
     /// The pages that have slots in the store.
     pub pages: Extents,
     /// The pages whose content must still be fetched from the source.
@@ -56,11 +56,11 @@ pub enum UnsealError {
     #[error("failed to read the page store index")]
     Read(#[source] io::Error),
     #[error("corrupt page store index: {0}")]
-    Strange(&'static str),
+    Corrupt(&'static str),
 }
 
 impl SealedStore {
-    pub(super) fn new(backing: Backing, processes: &BTreeMap<u32, Stored>) -> io::Result<Self> {
+    pub(super) fn new(backing: Backing, processes: &BTreeMap<u32, StoredProcess>) -> io::Result<Self> {
         let (memory, memory_bytes, spill) = backing.into_files();
         let mut index = File::from(memfd_create("dray-page-index", MemfdFlags::CLOEXEC)?);
         let numbers = encode(memory_bytes, processes);
@@ -89,16 +89,16 @@ impl SealedStore {
     }
 
     /// Opens the store by reading and validating its index.
-    pub fn take(self) -> Result<Taken, UnsealError> {
+    pub fn unseal(self) -> Result<UnsealedStore, UnsealError> {
         let mut index = File::from(self.index);
         let mut bytes = Vec::new();
         index.rewind().and_then(|()| index.read_to_end(&mut bytes)).map_err(UnsealError::Read)?;
-        let (memory_bytes, processes) = decode(&bytes).map_err(UnsealError::Strange)?;
-        Ok(Taken { processes, backing: Backing::of(self.memory, memory_bytes, self.spill) })
+        let (memory_bytes, processes) = decode(&bytes).map_err(UnsealError::Corrupt)?;
+        Ok(UnsealedStore { processes, backing: Backing::from_files(self.memory, memory_bytes, self.spill) })
     }
 }
 
-impl Taken {
+impl UnsealedStore {
     /// Fills `bytes` from the store at `offset`.
     pub fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         self.backing.read(offset, bytes)
@@ -111,18 +111,18 @@ impl Taken {
 
     /// Frees the memory or disk space of a range, which then reads as zeros. The file system must support
     /// hole punching.
-    pub fn give_up(&self, offset: u64, bytes: usize) -> io::Result<()> {
+    pub fn discard(&self, offset: u64, bytes: usize) -> io::Result<()> {
         self.backing.punch(offset, bytes)
     }
 }
 
-fn encode(memory_bytes: u64, processes: &BTreeMap<u32, Stored>) -> Vec<u64> {
+fn encode(memory_bytes: u64, processes: &BTreeMap<u32, StoredProcess>) -> Vec<u64> {
     let mut numbers = vec![MAGIC, memory_bytes, processes.len() as u64];
     for (process, stored) in processes {
-        let counts = [stored.carried.iter().len(), stored.missing.iter().len(), stored.pages.len()];
+        let counts = [stored.excluded.iter().len(), stored.missing.iter().len(), stored.pages.len()];
         numbers.push(u64::from(*process));
         numbers.extend(counts.map(|count| count as u64));
-        for ranges in [&stored.carried, &stored.missing] {
+        for ranges in [&stored.excluded, &stored.missing] {
             numbers.extend(ranges.iter().flat_map(|span| [span.start, span.end]));
         }
         numbers.extend(stored.pages.iter().flat_map(|extent| {
@@ -133,7 +133,7 @@ fn encode(memory_bytes: u64, processes: &BTreeMap<u32, Stored>) -> Vec<u64> {
     numbers
 }
 
-fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, TakenProcess>), &'static str> {
+fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static str> {
     let (numbers, []) = bytes.as_chunks::<8>() else { return Err("length is not a multiple of 8") };
     let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
     let mut next = || numbers.next().ok_or("truncated");
@@ -145,9 +145,9 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, TakenProcess>), &'static s
     for _ in 0..next()? {
         let process = u32::try_from(next()?).map_err(|_| "PID out of range")?;
         let (spans, missing, extents) = (next()?, next()?, next()?);
-        let mut taken = TakenProcess::default();
+        let mut taken = ProcessPages::default();
         for _ in 0..spans {
-            taken.carried.insert(span(next()?, next()?)?);
+            taken.excluded.insert(span(next()?, next()?)?);
         }
         for _ in 0..missing {
             taken.missing.insert(span(next()?, next()?)?);
@@ -178,26 +178,26 @@ fn span(start: u64, end: u64) -> Result<Span, &'static str> {
 mod tests {
     use super::*;
 
-    fn stored() -> BTreeMap<u32, Stored> {
+    fn stored() -> BTreeMap<u32, StoredProcess> {
         let span = |start: u64, end: u64| Span { start: start << 12, end: end << 12 };
         let pages =
             [(1, 3, 9), (5, 6, 0)].map(|(a, b, offset)| Extent { span: span(a, b), offset: offset << 12 });
-        let one = Stored {
+        let one = StoredProcess {
             pages: pages.into_iter().collect(),
             missing: [span(5, 6)].into_iter().collect(),
-            carried: [span(0, 9)].into_iter().collect(),
+            excluded: [span(0, 9)].into_iter().collect(),
         };
-        BTreeMap::from([(1, one), (9, Stored::default())])
+        BTreeMap::from([(1, one), (9, StoredProcess::default())])
     }
 
     #[test]
-    fn an_index_is_read_as_it_was_written_or_refused() {
+    fn index_round_trips_and_rejects_corruption() {
         let numbers = encode(7, &stored());
         let bytes = |numbers: &[u64]| numbers.iter().flat_map(|n| n.to_le_bytes()).collect::<Vec<u8>>();
         let (memory, read) = decode(&bytes(&numbers)).unwrap();
         assert_eq!((memory, read.len()), (7, 2));
         assert_eq!(read[&1].pages, stored()[&1].pages);
-        assert_eq!(read[&1].carried, stored()[&1].carried);
+        assert_eq!(read[&1].excluded, stored()[&1].excluded);
         assert_eq!(read[&1].missing, stored()[&1].missing);
         for cut in 0..numbers.len() {
             assert!(decode(&bytes(&numbers[..cut])).is_err(), "cut at {cut}");
@@ -210,12 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn other_descriptors_are_refused() {
+    fn rejects_invalid_descriptors() {
         let null = || OwnedFd::from(File::open("/dev/null").unwrap());
         assert!(matches!(SealedStore::from_fds(vec![null()]), Err(UnsealError::Descriptors(1))));
         assert!(matches!(
-            SealedStore::from_fds(vec![null(), null()]).unwrap().take(),
-            Err(UnsealError::Strange(_))
+            SealedStore::from_fds(vec![null(), null()]).unwrap().unseal(),
+            Err(UnsealError::Corrupt(_))
         ));
     }
 }

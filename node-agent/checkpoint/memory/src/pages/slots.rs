@@ -6,29 +6,29 @@ use checkpoint_process::ranges::PAGE_BYTES;
 
 /// A contiguous byte range in the page store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct Slot {
     pub(super) offset: u64,
     pub(super) bytes: u64,
 }
 
 /// The page store's allocator. Everything below `end` is allocated, except for the ranges in `free`.
 #[derive(Debug, Default)]
-pub(super) struct Slots {
+pub(super) struct SlotAllocator {
     end: u64,
     /// Free ranges, as offset to length. They are never adjacent to each other or to `end`.
     free: BTreeMap<u64, u64>,
 }
 
-impl Slots {
+impl SlotAllocator {
     /// Allocates `bytes` (whole pages) in as many slots as necessary. Reuses the lowest free offsets first,
     /// because those are in memory rather than on disk, and grows the store last.
-    pub(super) fn take(&mut self, bytes: u64) -> Vec<Room> {
+    pub(super) fn allocate(&mut self, bytes: u64) -> Vec<Slot> {
         debug_assert!(bytes.is_multiple_of(PAGE_BYTES), "allocations must be whole pages");
         let mut taken = Vec::new();
         let mut wanted = bytes;
         while wanted > 0 {
             let Some((offset, free)) = self.free.pop_first() else {
-                taken.push(Room { offset: self.end, bytes: wanted });
+                taken.push(Slot { offset: self.end, bytes: wanted });
                 self.end += wanted;
                 break;
             };
@@ -36,15 +36,15 @@ impl Slots {
             if used < free {
                 self.free.insert(offset + used, free - used);
             }
-            taken.push(Room { offset, bytes: used });
+            taken.push(Slot { offset, bytes: used });
             wanted -= used;
         }
         taken
     }
 
     /// Frees a slot, merging it with adjacent free ranges.
-    pub(super) fn give(&mut self, room: Room) {
-        let Room { mut offset, mut bytes } = room;
+    pub(super) fn release(&mut self, slot: Slot) {
+        let Slot { mut offset, mut bytes } = slot;
         if let Some((before, length)) =
             self.free.range(..offset).next_back().map(|(at, length)| (*at, *length))
             && before + length == offset
@@ -77,28 +77,28 @@ impl Slots {
 mod tests {
     use super::*;
 
-    fn room(page: u64, pages: u64) -> Room {
-        Room { offset: page * PAGE_BYTES, bytes: pages * PAGE_BYTES }
+    fn slot_at(page: u64, pages: u64) -> Slot {
+        Slot { offset: page * PAGE_BYTES, bytes: pages * PAGE_BYTES }
     }
 
     #[test]
-    fn what_is_given_back_is_taken_again_lowest_first() {
-        let mut slots = Slots::default();
-        assert_eq!(slots.take(10 * PAGE_BYTES), [room(0, 10)]);
-        [room(6, 1), room(1, 2), room(8, 1)].into_iter().for_each(|room| slots.give(room));
+    fn reuses_lowest_free_slots_first() {
+        let mut slots = SlotAllocator::default();
+        assert_eq!(slots.allocate(10 * PAGE_BYTES), [slot_at(0, 10)]);
+        [slot_at(6, 1), slot_at(1, 2), slot_at(8, 1)].into_iter().for_each(|room| slots.release(room));
         assert_eq!(slots.used(), 6 * PAGE_BYTES);
-        assert_eq!(slots.take(2 * PAGE_BYTES), [room(1, 2)]);
-        assert_eq!(slots.take(3 * PAGE_BYTES), [room(6, 1), room(8, 1), room(10, 1)]);
-        assert_eq!(slots.take(0), []);
+        assert_eq!(slots.allocate(2 * PAGE_BYTES), [slot_at(1, 2)]);
+        assert_eq!(slots.allocate(3 * PAGE_BYTES), [slot_at(6, 1), slot_at(8, 1), slot_at(10, 1)]);
+        assert_eq!(slots.allocate(0), []);
     }
 
     #[test]
-    fn neighbours_become_one_and_the_end_falls() {
-        let mut slots = Slots::default();
-        slots.take(6 * PAGE_BYTES);
-        [room(1, 1), room(3, 1), room(2, 1)].into_iter().for_each(|room| slots.give(room));
+    fn merges_free_slots_and_shrinks() {
+        let mut slots = SlotAllocator::default();
+        slots.allocate(6 * PAGE_BYTES);
+        [slot_at(1, 1), slot_at(3, 1), slot_at(2, 1)].into_iter().for_each(|room| slots.release(room));
         assert_eq!(slots.free, BTreeMap::from([(PAGE_BYTES, 3 * PAGE_BYTES)]));
-        slots.give(room(4, 2));
+        slots.release(slot_at(4, 2));
         assert_eq!((slots.end(), slots.used()), (PAGE_BYTES, PAGE_BYTES));
     }
 }

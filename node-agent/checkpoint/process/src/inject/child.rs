@@ -27,13 +27,13 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 
-use super::tracee::{Visit, trace};
-use super::{InjectError, pay};
+use super::tracee::{InjectionSession, trace_error};
+use super::{InjectError, run_session};
 use crate::sys::fork::fork_with;
 
 /// Timeout for the injecting child's reply. It expires only if the tracee was frozen during the session or
 /// its other threads interfere.
-const PATIENCE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const CHILD_REPLY_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
 /// Runs a [syscall injection session](super::visit) in a forked child and returns the descriptor that it
 /// produces. The tracee's state is restored even if the caller is killed. `errand` must not allocate.
@@ -41,41 +41,42 @@ const PATIENCE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 /// # Errors
 /// Fails if the session fails or times out. After a timeout, the child keeps running until it has restored
 /// the tracee.
-pub fn visit_by_child(
+pub fn inject_from_child(
     pid: i32,
-    errand: impl FnOnce(&mut Visit) -> Result<OwnedFd, InjectError>,
+    work: impl FnOnce(&mut InjectionSession) -> Result<OwnedFd, InjectError>,
 ) -> Result<OwnedFd, InjectError> {
-    let visit = Visit::to(pid)?;
+    let session = InjectionSession::open(pid)?;
     let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
-    let (ours, theirs) = pair.map_err(|errno| trace(pid, "create a socket pair", errno.into()))?;
-    let [process, memory] = visit.descriptors();
+    let (ours, theirs) = pair.map_err(|errno| trace_error(pid, "create a socket pair", errno.into()))?;
+    let [process, memory] = session.descriptors();
     let keep = [process, memory, theirs.as_raw_fd()];
-    let child = fork_with(keep, || answer(&theirs, &pay(visit, super::PATIENCE, errand)));
-    let child = child.map_err(|cause| trace(pid, "fork the tracer", cause))?;
+    let child =
+        fork_with(keep, || send_reply(&theirs, &run_session(session, super::RUNNING_STOP_TIMEOUT, work)));
+    let child = child.map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
     drop(theirs);
-    let waited = retry_on_intr(|| poll(&mut [PollFd::new(&ours, PollFlags::IN)], Some(&PATIENCE)));
+    let waited = retry_on_intr(|| poll(&mut [PollFd::new(&ours, PollFlags::IN)], Some(&CHILD_REPLY_TIMEOUT)));
     let child = Pid::from_raw(child);
     if waited == Ok(0) {
         thread::spawn(move || waitpid(child, None));
         return Err(InjectError::Busy { pid });
     }
-    let answer = receive(&ours);
+    let reply = receive(&ours);
     // The child has replied and exits on its own.
     let _reaped = waitpid(child, None);
-    answer.map_err(|cause| error(pid, cause))
+    reply.map_err(|cause| from_errno(pid, cause))
 }
 
 /// Sends the resulting descriptor, or an errno, to the parent.
-fn answer(socket: &OwnedFd, done: &Result<OwnedFd, InjectError>) {
+fn send_reply(socket: &OwnedFd, done: &Result<OwnedFd, InjectError>) {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptor = done.as_ref().map(|fd| [fd.as_fd()]);
     if let Ok(descriptor) = &descriptor {
         control.push(SendAncillaryMessage::ScmRights(descriptor));
     }
-    let number = descriptor.as_ref().map_or_else(|error| number(error), |_| 0).to_ne_bytes();
+    let number = descriptor.as_ref().map_or_else(|error| to_errno(error), |_| 0).to_ne_bytes();
     // If the parent has exited, nobody needs the reply.
-    let _heard = sendmsg(socket, &[IoSlice::new(&number)], &mut control, SendFlags::NOSIGNAL);
+    let _sent = sendmsg(socket, &[IoSlice::new(&number)], &mut control, SendFlags::NOSIGNAL);
 }
 
 fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
@@ -94,26 +95,26 @@ fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// Encodes an injection error as an errno for the reply to the parent.
-fn number(error: &InjectError) -> i32 {
+fn to_errno(error: &InjectError) -> i32 {
     match error {
         InjectError::Busy { .. } => libc::EBUSY,
-        InjectError::NotNative { .. } => libc::ENOEXEC,
+        InjectError::Not64Bit { .. } => libc::ENOEXEC,
         InjectError::NoInstruction { .. } => libc::ENOSYS,
-        InjectError::Ended { .. } => libc::ESRCH,
+        InjectError::Exited { .. } => libc::ESRCH,
         InjectError::Thread(cause)
         | InjectError::Seize { cause, .. }
         | InjectError::Trace { cause, .. }
-        | InjectError::Call { cause, .. } => cause.raw_os_error().unwrap_or(libc::EIO),
+        | InjectError::Syscall { cause, .. } => cause.raw_os_error().unwrap_or(libc::EIO),
     }
 }
 
 /// Decodes the errno in the child's reply. Only the errors that callers distinguish map back to their own
 /// variant.
-fn error(pid: i32, cause: io::Error) -> InjectError {
+fn from_errno(pid: i32, cause: io::Error) -> InjectError {
     match cause.raw_os_error() {
         Some(libc::EBUSY) => InjectError::Busy { pid },
-        Some(libc::ENOEXEC) => InjectError::NotNative { pid },
+        Some(libc::ENOEXEC) => InjectError::Not64Bit { pid },
         Some(libc::ENOSYS) => InjectError::NoInstruction { pid },
-        _ => trace(pid, "get a descriptor", cause),
+        _ => trace_error(pid, "get a descriptor", cause),
     }
 }

@@ -15,13 +15,13 @@ use crate::sys::ptrace;
 
 /// Total timeout for stopping all threads of a process. Threads that have already stopped stay paused while
 /// waiting.
-const PATIENCE: Duration = Duration::from_millis(100);
+const STOP_ALL_THREADS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Stops every thread of `pid`, runs `work`, and resumes the threads.
 ///
 /// # Errors
 /// Fails without calling `work` if a thread in uninterruptible sleep does not stop in time.
-pub fn halted<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, InjectError> {
+pub fn with_threads_stopped<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, InjectError> {
     // Trace from a dedicated thread, as syscall injection does. When that thread exits, the kernel detaches
     // from all tracees.
     thread::scope(|scope| {
@@ -41,7 +41,7 @@ pub fn halted<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, I
 
 /// Stops threads until none is running. Loops because a running thread can spawn another.
 fn stop_all(pid: i32, process: &OwnedFd) -> Result<(), InjectError> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + STOP_ALL_THREADS_TIMEOUT;
     let mut stopped = BTreeSet::new();
     loop {
         let threads = threads(pid).map_err(|cause| InjectError::Seize { pid, cause })?;

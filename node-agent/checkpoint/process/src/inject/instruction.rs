@@ -6,14 +6,14 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use super::InjectError;
-use super::tracee::trace;
+use super::tracee::trace_error;
 
 /// Encoding of the x86-64 `syscall` instruction.
 pub(super) const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
 /// A range of executable memory.
 #[derive(Debug, PartialEq, Eq)]
-enum Code {
+enum CodeRange {
     /// The vDSO, which the kernel maps into nearly every process.
     Vdso(Range<u64>),
     /// Executable memory mapped by the process itself.
@@ -23,30 +23,30 @@ enum Code {
 /// Returns the address of a `syscall` instruction in the process. Searches the vDSO first, then the other
 /// executable mappings.
 pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectError> {
-    let failed = |cause| trace(pid, "read the memory mappings", cause);
+    let failed = |cause| trace_error(pid, "read the memory mappings", cause);
     let maps = BufReader::new(File::open(format!("/proc/{pid}/maps")).map_err(failed)?);
     let (mut own, mut is_alive) = (Vec::new(), false);
     for line in maps.split(b'\n') {
         is_alive = true;
-        match code(&line.map_err(failed)?) {
-            Some(Code::Vdso(range)) => {
+        match parse_code_range(&line.map_err(failed)?) {
+            Some(CodeRange::Vdso(range)) => {
                 if let Some(found) = search(memory, &range) {
                     return Ok(found);
                 }
             }
-            Some(Code::Own(range)) => own.push(range),
+            Some(CodeRange::Own(range)) => own.push(range),
             None => {}
         }
     }
     if !is_alive {
-        return Err(InjectError::Ended { pid });
+        return Err(InjectError::Exited { pid });
     }
     own.iter().find_map(|range| search(memory, range)).ok_or(InjectError::NoInstruction { pid })
 }
 
 /// Parses a line of `/proc/PID/maps` and returns its range if it is executable (proc_pid_maps(5)). Kernel
 /// mappings have bracketed names. A file name starts with a slash but can end in anything.
-fn code(line: &[u8]) -> Option<Code> {
+fn parse_code_range(line: &[u8]) -> Option<CodeRange> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let (addresses, access) = (std::str::from_utf8(fields.next()?).ok()?, fields.next()?);
     let (start, end) = addresses.split_once('-')?;
@@ -54,15 +54,15 @@ fn code(line: &[u8]) -> Option<Code> {
     let name = fields.nth(3).unwrap_or_default().trim_ascii_start();
     match name {
         _ if access.get(2) != Some(&b'x') => None,
-        b"[vdso]" => Some(Code::Vdso(range)),
+        b"[vdso]" => Some(CodeRange::Vdso(range)),
         _ if name.starts_with(b"[") => None,
-        _ => Some(Code::Own(range)),
+        _ => Some(CodeRange::Own(range)),
     }
 }
 
 fn search(memory: &File, range: &Range<u64>) -> Option<u64> {
-    const MOST: u64 = 1 << 20;
-    let mut code = vec![0; usize::try_from((range.end - range.start).min(MOST)).ok()?];
+    const SEARCH_BYTES_MAX: u64 = 1 << 20;
+    let mut code = vec![0; usize::try_from((range.end - range.start).min(SEARCH_BYTES_MAX)).ok()?];
     memory.read_exact_at(&mut code, range.start).ok()?;
     let at = code.windows(SYSCALL.len()).position(|bytes| bytes == SYSCALL)?;
     Some(range.start + u64::try_from(at).ok()?)
@@ -73,16 +73,19 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(line: &str, found: Option<Code>) {
-        assert_eq!(code(line.as_bytes()), found, "{line}");
+    fn check(line: &str, found: Option<CodeRange>) {
+        assert_eq!(parse_code_range(line.as_bytes()), found, "{line}");
     }
 
     #[test]
-    fn a_file_is_not_the_vdso_whatever_its_name() {
-        check("1000-3000 r-xp 00000000 00:00 0                  [vdso]", Some(Code::Vdso(0x1000..0x3000)));
+    fn file_named_vdso_is_not_the_vdso() {
+        check(
+            "1000-3000 r-xp 00000000 00:00 0                  [vdso]",
+            Some(CodeRange::Vdso(0x1000..0x3000)),
+        );
         for name in ["/tmp/[vdso]", "/tmp/x [vdso]", "/usr/lib/libc.so.6", ""] {
             let line = format!("1000-3000 r-xp 00000000 fe:00 39                  {name}");
-            check(&line, Some(Code::Own(0x1000..0x3000)));
+            check(&line, Some(CodeRange::Own(0x1000..0x3000)));
         }
         check("1000-3000 r--p 00000000 00:00 0                  [vvar]", None);
         check("1000-3000 --xp 00000000 00:00 0                  [vsyscall]", None);

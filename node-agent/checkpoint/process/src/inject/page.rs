@@ -1,19 +1,19 @@
 //! A scratch page in the tracee for the arguments and results of injected syscalls.
 
-use super::{InjectError, Visit};
+use super::{InjectError, InjectionSession};
 use crate::ranges::PAGE_BYTES;
 
-impl Visit {
+impl InjectionSession {
     /// Maps a scratch page in the tracee, calls `work` with its address, and unmaps it.
-    pub fn with_page<T>(
+    pub fn with_scratch_page<T>(
         &mut self,
         work: impl FnOnce(&mut Self, u64) -> Result<T, InjectError>,
     ) -> Result<T, InjectError> {
         let access = (libc::PROT_READ | libc::PROT_WRITE).cast_unsigned().into();
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS).cast_unsigned().into();
-        let page = self.call(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, !0, 0])?;
+        let page = self.syscall(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, !0, 0])?;
         let done = work(self, page);
-        let unmapped = self.call(libc::SYS_munmap, [page, PAGE_BYTES, 0, 0, 0, 0]);
+        let unmapped = self.syscall(libc::SYS_munmap, [page, PAGE_BYTES, 0, 0, 0, 0]);
         let result = done?;
         unmapped?;
         Ok(result)

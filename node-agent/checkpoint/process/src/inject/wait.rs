@@ -11,15 +11,15 @@ use rustix::fs::{Mode, OFlags, open};
 use rustix::io::read;
 
 use super::InjectError;
-use super::tracee::trace;
-use crate::sys::ptrace::{self, Resume, Stop};
+use super::tracee::trace_error;
+use crate::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// Number of polls for a ptrace stop that only yield the CPU, before polling falls back to sleeping. A stop
 /// takes about 20 microseconds.
-const YIELDS: u32 = 50;
+const YIELDING_POLLS: u32 = 50;
 
 /// Sleep interval between polls for a ptrace stop.
-const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000 };
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000 };
 
 /// A ptraced thread to wait for.
 pub(super) struct Tracee<'a> {
@@ -33,24 +33,26 @@ impl Tracee<'_> {
     pub(super) fn await_first_stop(&self, deadline: Instant) -> Result<(), InjectError> {
         loop {
             match self.await_stop(Some(deadline))? {
-                Stop::Trap => return Ok(()),
-                stop @ (Stop::Call | Stop::Signal(_)) => {
-                    ptrace::resume(self.pid, Resume::Freely, passed_on(stop))
-                        .map_err(|cause| trace(self.pid, "resume the thread", cause))?
+                StopReason::Trap => return Ok(()),
+                stop @ (StopReason::Syscall | StopReason::Signal(_)) => {
+                    ptrace::resume(self.pid, ResumeMode::Continue, signal_to_deliver(stop))
+                        .map_err(|cause| trace_error(self.pid, "resume the thread", cause))?
                 }
             }
         }
     }
 
-    pub(super) fn await_stop(&self, deadline: Option<Instant>) -> Result<Stop, InjectError> {
-        for look in 0_u32.. {
-            if let Some(stop) = ptrace::stop(self.pid).map_err(|cause| trace(self.pid, "wait for a ptrace stop", cause))? {
+    pub(super) fn await_stop(&self, deadline: Option<Instant>) -> Result<StopReason, InjectError> {
+        for attempt in 0_u32.. {
+            if let Some(stop) = ptrace::poll_stop(self.pid)
+                .map_err(|cause| trace_error(self.pid, "wait for a ptrace stop", cause))?
+            {
                 return Ok(stop);
             }
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 break;
             }
-            if look < YIELDS {
+            if attempt < YIELDING_POLLS {
                 thread::yield_now();
             } else {
                 self.pause()?;
@@ -63,13 +65,13 @@ impl Tracee<'_> {
     /// stays a zombie while other threads live, and waiting for it would not fail.
     fn pause(&self) -> Result<(), InjectError> {
         if !is_alive(self.pid) {
-            return Err(InjectError::Ended { pid: self.pid });
+            return Err(InjectError::Exited { pid: self.pid });
         }
         let mut watched = [PollFd::new(self.process, PollFlags::IN)];
-        match poll(&mut watched, Some(&PAUSE)) {
+        match poll(&mut watched, Some(&POLL_INTERVAL)) {
             Ok(0) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Ok(_) => Err(InjectError::Ended { pid: self.pid }),
-            Err(errno) => Err(trace(self.pid, "wait for a ptrace stop", errno.into())),
+            Ok(_) => Err(InjectError::Exited { pid: self.pid }),
+            Err(errno) => Err(trace_error(self.pid, "wait for a ptrace stop", errno.into())),
         }
     }
 }
@@ -92,9 +94,9 @@ fn state(thread: i32) -> Option<u8> {
 }
 
 /// Returns the signal to deliver when resuming a thread from `stop`, or 0 for none.
-pub(super) fn passed_on(stop: Stop) -> i32 {
+pub(super) fn signal_to_deliver(stop: StopReason) -> i32 {
     match stop {
-        Stop::Trap | Stop::Call => 0,
-        Stop::Signal(signal) => signal,
+        StopReason::Trap | StopReason::Syscall => 0,
+        StopReason::Signal(signal) => signal,
     }
 }

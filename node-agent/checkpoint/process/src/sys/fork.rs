@@ -89,13 +89,13 @@ fn close_others(mut keep: [RawFd; 3]) {
 
 /// Transfers ownership of a descriptor to the process that shares our descriptor table. That process must
 /// [`adopt`] the returned number.
-pub fn leave(fd: OwnedFd) -> RawFd {
+pub fn hand_over(fd: OwnedFd) -> RawFd {
     fd.into_raw_fd()
 }
 
-/// Takes ownership of a descriptor that the process sharing our descriptor table released with [`leave`].
+/// Takes ownership of a descriptor that the process sharing our descriptor table released with [`hand_over`].
 pub fn adopt(number: RawFd) -> OwnedFd {
-    // SAFETY: the number comes from `leave` in a process that shares this table and has given up ownership.
+    // SAFETY: the number comes from `hand_over` in a process that shares this table and has given up ownership.
     // Each number is sent once, to a single adopter.
     unsafe { OwnedFd::from_raw_fd(number) }
 }

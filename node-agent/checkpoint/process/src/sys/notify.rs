@@ -10,11 +10,11 @@ const ADD_DESCRIPTOR: libc::c_ulong = 0x4018_2103;
 const SET_FLAGS: libc::c_ulong = 0x4008_2104;
 
 /// The value of `SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP`.
-const SAME_PROCESSOR: u64 = 1;
+const SYNC_WAKE_UP: u64 = 1;
 
 /// An intercepted system call that is blocked until it gets a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Call {
+pub struct InterceptedSyscall {
     pub(crate) id: u64,
     pub pid: i32,
     pub number: i32,
@@ -23,24 +23,24 @@ pub struct Call {
 
 /// The response to an intercepted system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reply {
+pub enum SyscallReply {
     /// Skip the system call and return this value to the caller.
     Returns(i64),
     /// Let the kernel execute the system call.
-    GoesOn,
-    /// The response was already sent by [`give`].
-    Given,
+    Continue,
+    /// The response was already sent by [`reply_with_fd`].
+    AlreadySent,
 }
 
 /// Makes the supervisor and the intercepted process wake each other on the same CPU, which is faster than a
 /// cross-CPU wakeup (Linux 6.6).
-pub fn take_turns(listener: BorrowedFd<'_>) {
+pub fn enable_sync_wake_up(listener: BorrowedFd<'_>) {
     // SAFETY: the ioctl takes an integer. Older kernels reject it without side effects.
-    let _known = unsafe { libc::ioctl(listener.as_raw_fd(), SET_FLAGS, SAME_PROCESSOR) };
+    let _known = unsafe { libc::ioctl(listener.as_raw_fd(), SET_FLAGS, SYNC_WAKE_UP) };
 }
 
 /// Receives the next intercepted system call.
-pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Call> {
+pub fn receive(listener: BorrowedFd<'_>) -> io::Result<InterceptedSyscall> {
     // SAFETY: the struct contains only integers, so all zeros is valid. The kernel requires it to be zeroed.
     let mut found: libc::seccomp_notif = unsafe { std::mem::zeroed() };
     // SAFETY: `found` is what this request writes to, and outlives the call.
@@ -48,24 +48,29 @@ pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Call> {
     if done != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(Call { id: found.id, pid: found.pid.cast_signed(), number: found.data.nr, arguments: found.data.args })
+    Ok(InterceptedSyscall {
+        id: found.id,
+        pid: found.pid.cast_signed(),
+        number: found.data.nr,
+        arguments: found.data.args,
+    })
 }
 
 /// Returns whether the intercepted call is still pending. If it isn't, anything read about its process may be
 /// stale.
-pub fn is_waiting(listener: BorrowedFd<'_>, call: &Call) -> bool {
+pub fn is_waiting(listener: BorrowedFd<'_>, call: &InterceptedSyscall) -> bool {
     // SAFETY: the request reads one 64-bit number, which outlives the call.
     unsafe { libc::ioctl(listener.as_raw_fd(), IS_VALID, &raw const call.id) == 0 }
 }
 
 /// Sends the response to an intercepted system call.
-pub fn reply(listener: BorrowedFd<'_>, call: &Call, reply: Reply) -> io::Result<()> {
+pub fn reply(listener: BorrowedFd<'_>, call: &InterceptedSyscall, reply: SyscallReply) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 1")]
-    const GO_ON: u32 = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
+    const FLAG_CONTINUE: u32 = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
     let (val, flags) = match reply {
-        Reply::Returns(value) => (value, 0),
-        Reply::GoesOn => (0, GO_ON),
-        Reply::Given => return Ok(()),
+        SyscallReply::Returns(value) => (value, 0),
+        SyscallReply::Continue => (0, FLAG_CONTINUE),
+        SyscallReply::AlreadySent => return Ok(()),
     };
     let mut response = libc::seccomp_notif_resp { id: call.id, val, error: 0, flags };
     // SAFETY: `response` is what this request reads, and outlives the call.
@@ -75,11 +80,15 @@ pub fn reply(listener: BorrowedFd<'_>, call: &Call, reply: Reply) -> io::Result<
 
 /// Installs a duplicate of `fd` in the intercepted process and completes the system call with the new
 /// descriptor number.
-pub fn give(listener: BorrowedFd<'_>, call: &Call, fd: BorrowedFd<'_>) -> io::Result<()> {
+pub fn reply_with_fd(
+    listener: BorrowedFd<'_>,
+    call: &InterceptedSyscall,
+    fd: BorrowedFd<'_>,
+) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 2")]
-    const ANSWER: u32 = libc::SECCOMP_ADDFD_FLAG_SEND as u32;
+    const FLAG_SEND: u32 = libc::SECCOMP_ADDFD_FLAG_SEND as u32;
     // struct seccomp_notif_addfd: notification ID, flags, source fd, new fd (any), new fd flags (none).
-    let words = [call.id, u64::from(ANSWER) | u64::from(fd.as_raw_fd().cast_unsigned()) << 32, 0];
+    let words = [call.id, u64::from(FLAG_SEND) | u64::from(fd.as_raw_fd().cast_unsigned()) << 32, 0];
     // SAFETY: `words` is the structure that this request reads, on a little-endian machine, and outlives the call.
     let done = unsafe { libc::ioctl(listener.as_raw_fd(), ADD_DESCRIPTOR, words.as_ptr()) };
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

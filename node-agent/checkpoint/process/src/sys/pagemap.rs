@@ -38,17 +38,17 @@ pub const GUARD_ENTRY: u64 = 1 << 58;
 
 /// Returns [`category::GUARD`] if the kernel supports it, and 0 otherwise. Scanning for an unsupported
 /// category fails.
-pub fn known_guard() -> u64 {
+pub fn supported_guard_category() -> u64 {
     static GUARD: OnceLock<u64> = OnceLock::new();
-    *GUARD.get_or_init(|| if is_known(category::GUARD) { category::GUARD } else { 0 })
+    *GUARD.get_or_init(|| if supports_categories(category::GUARD) { category::GUARD } else { 0 })
 }
 
 /// Returns whether the kernel can scan for these page categories.
-pub fn is_known(categories: u64) -> bool {
-    let scan = Scan { return_mask: categories, ..Scan::default() };
+pub fn supports_categories(categories: u64) -> bool {
+    let scan = PagemapScan { return_mask: categories, ..PagemapScan::default() };
     let span = Span { start: PAGE_BYTES, end: 2 * PAGE_BYTES };
     File::open("/proc/self/pagemap")
-        .and_then(|file| scan.run(file.as_fd(), span, &mut [Region::default()]))
+        .and_then(|file| scan.run(file.as_fd(), span, &mut [PageRegion::default()]))
         .is_ok()
 }
 
@@ -63,7 +63,7 @@ pub mod flag {
 /// A run of contiguous pages with the same categories (`struct page_region`).
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Region {
+pub struct PageRegion {
     pub start: u64,
     pub end: u64,
     pub categories: u64,
@@ -72,7 +72,7 @@ pub struct Region {
 /// The argument of the `PAGEMAP_SCAN` ioctl (`struct pm_scan_arg`).
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Scan {
+pub struct PagemapScan {
     pub size: u64,
     pub flags: u64,
     pub start: u64,
@@ -87,14 +87,14 @@ pub struct Scan {
     pub return_mask: u64,
 }
 
-impl Region {
+impl PageRegion {
     /// Encodes the region in its C memory layout.
     pub fn encode(self) -> [u8; 24] {
         words([self.start, self.end, self.categories])
     }
 }
 
-impl Scan {
+impl PagemapScan {
     /// Decodes a `struct pm_scan_arg` that was read from another process's memory.
     pub fn decode(bytes: &[u8; 96]) -> Self {
         let (words, _) = bytes.as_chunks::<8>();
@@ -139,7 +139,7 @@ impl Scan {
         mut self,
         pagemap: BorrowedFd<'_>,
         span: Span,
-        regions: &mut [Region],
+        regions: &mut [PageRegion],
     ) -> io::Result<(usize, u64)> {
         self.size = size_of::<Self>() as u64;
         (self.start, self.end, self.walk_end) = (span.start, span.end, span.start);
@@ -154,7 +154,7 @@ impl Scan {
 
 /// Calls `look` with the address of a page in this process that was read but never written, and so maps the
 /// zero page.
-pub fn with_page_of_zeros<T>(look: impl FnOnce(u64) -> T) -> io::Result<T> {
+pub fn with_zero_page<T>(probe: impl FnOnce(u64) -> T) -> io::Result<T> {
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     // SAFETY: without MAP_FIXED, the kernel picks an unused address.
     let page = unsafe { libc::mmap(ptr::null_mut(), PAGE, libc::PROT_READ, kind, -1, 0) };
@@ -163,7 +163,7 @@ pub fn with_page_of_zeros<T>(look: impl FnOnce(u64) -> T) -> io::Result<T> {
     }
     // SAFETY: the page was mapped readable above.
     black_box(unsafe { page.cast::<u8>().read_volatile() });
-    let result = look(page.expose_provenance() as u64);
+    let result = probe(page.expose_provenance() as u64);
     // SAFETY: the page was mapped above, and nothing refers to it any more.
     let _always_succeeds = unsafe { libc::munmap(page, PAGE) };
     Ok(result)

@@ -16,12 +16,12 @@ const MODE_WRITE_PROTECT: u64 = 1 << 1;
 
 /// Flags for userfaultfd(2): close-on-exec, nonblocking and `UFFD_USER_MODE_ONLY`. Handling kernel-mode
 /// faults would require privileges.
-pub const MAKE_FLAGS: i32 = libc::O_CLOEXEC | libc::O_NONBLOCK | 1;
+pub const UFFD_CREATE_FLAGS: i32 = libc::O_CLOEXEC | libc::O_NONBLOCK | 1;
 
 /// Creates a userfaultfd for the calling process.
-pub fn own() -> io::Result<OwnedFd> {
+pub fn create_uffd() -> io::Result<OwnedFd> {
     // SAFETY: the call takes an integer and accesses no memory in this process.
-    let made = unsafe { libc::syscall(libc::SYS_userfaultfd, MAKE_FLAGS) };
+    let made = unsafe { libc::syscall(libc::SYS_userfaultfd, UFFD_CREATE_FLAGS) };
     let number = i32::try_from(made).map_err(io::Error::other)?;
     if number < 0 {
         return Err(io::Error::last_os_error());
@@ -31,7 +31,7 @@ pub fn own() -> io::Result<OwnedFd> {
 }
 
 /// Prepares a new userfaultfd for asynchronous write protection.
-pub fn begin(uffd: BorrowedFd<'_>) -> io::Result<()> {
+pub fn enable_async(uffd: BorrowedFd<'_>) -> io::Result<()> {
     request(uffd, API, [VERSION, FEATURE_ASYNC, 0])
 }
 

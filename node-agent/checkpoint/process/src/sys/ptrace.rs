@@ -11,21 +11,21 @@ pub type SignalMask = u64;
 
 /// How to resume a stopped tracee.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resume {
+pub enum ResumeMode {
     /// Run until the next signal or ptrace event (`PTRACE_CONT`).
-    Freely,
+    Continue,
     /// Also stop at the next system call entry or exit (`PTRACE_SYSCALL`).
-    ToCall,
+    UntilSyscall,
 }
 
 /// The reason why a tracee stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopReason {
     /// The tracee was interrupted, was just created, forked or entered a group stop. It hasn't checked for
     /// pending signals yet.
     Trap,
     /// The tracee is entering or leaving a system call.
-    Call,
+    Syscall,
     /// This signal is about to be delivered to the tracee.
     Signal(i32),
 }
@@ -37,7 +37,7 @@ pub fn seize(tid: i32) -> io::Result<()> {
 
 /// Attaches to a thread without stopping it. The kernel kills the tracee if the tracer exits without
 /// detaching.
-pub fn seize_or_kill(tid: i32) -> io::Result<()> {
+pub fn seize_with_exit_kill(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL) as usize)
 }
 
@@ -59,10 +59,10 @@ pub fn interrupt(tid: i32) -> io::Result<()> {
 }
 
 /// Resumes the tracee and delivers `signal` to it, unless `signal` is 0.
-pub fn resume(tid: i32, how: Resume, signal: i32) -> io::Result<()> {
+pub fn resume(tid: i32, how: ResumeMode, signal: i32) -> io::Result<()> {
     let what = match how {
-        Resume::Freely => libc::PTRACE_CONT,
-        Resume::ToCall => libc::PTRACE_SYSCALL,
+        ResumeMode::Continue => libc::PTRACE_CONT,
+        ResumeMode::UntilSyscall => libc::PTRACE_SYSCALL,
     };
     request(what, tid, 0, usize::try_from(signal).map_err(io::Error::other)?)
 }
@@ -130,7 +130,7 @@ pub(crate) fn rseq(tid: i32) -> io::Result<Option<u64>> {
 
 /// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not even our
 /// own child.
-pub(crate) fn stop(tid: i32) -> io::Result<Option<Stop>> {
+pub(crate) fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
     let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
     // SAFETY: the struct contains only integers, so all zeros is valid. It means "no event" until the kernel
     // fills it in.
@@ -145,11 +145,11 @@ pub(crate) fn stop(tid: i32) -> io::Result<Option<Stop>> {
     // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a child
     // state change.
     let (pid, status) = unsafe { (found.si_pid(), found.si_status()) };
-    Ok((pid != 0).then(|| meaning(status)))
+    Ok((pid != 0).then(|| decode_status(status)))
 }
 
 /// Waits for the tracee to stop. Fails if the tracee exits instead, and leaves it unreaped.
-pub fn await_stop(tid: i32) -> io::Result<Stop> {
+pub fn await_stop(tid: i32) -> io::Result<StopReason> {
     let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
     // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
@@ -158,28 +158,28 @@ pub fn await_stop(tid: i32) -> io::Result<Stop> {
     if unsafe { libc::waitid(libc::P_PID, id, &raw mut found, flags) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
+    poll_stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
 /// Waits for any tracee of this thread to stop. Tracees that exit are released to their parents. Fails if no
 /// tracee is left.
-pub fn await_any() -> io::Result<(i32, Stop)> {
+pub fn await_any() -> io::Result<(i32, StopReason)> {
     loop {
         let mut status = 0;
         // SAFETY: `status` outlives the call and is what waitpid(2) writes to.
         match unsafe { libc::waitpid(-1, &raw mut status, libc::__WALL | libc::__WNOTHREAD) } {
             -1 => return Err(io::Error::last_os_error()),
-            tid if libc::WIFSTOPPED(status) => return Ok((tid, meaning(status >> 8))),
+            tid if libc::WIFSTOPPED(status) => return Ok((tid, decode_status(status >> 8))),
             _ended => {}
         }
     }
 }
 
-fn meaning(status: i32) -> Stop {
+fn decode_status(status: i32) -> StopReason {
     match (status >> 8, status & 0xff) {
-        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK, _) => Stop::Trap,
-        (_, signal) if signal == libc::SIGTRAP | 0x80 => Stop::Call,
-        (_, signal) => Stop::Signal(signal),
+        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK, _) => StopReason::Trap,
+        (_, signal) if signal == libc::SIGTRAP | 0x80 => StopReason::Syscall,
+        (_, signal) => StopReason::Signal(signal),
     }
 }
 

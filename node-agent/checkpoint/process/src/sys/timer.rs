@@ -6,18 +6,18 @@ use std::{io, ptr};
 use nix::errno::Errno;
 
 /// A `struct timespec`: seconds and nanoseconds.
-pub(crate) type Time = [i64; 2];
-pub const NEVER: Time = [0, 0];
+pub(crate) type Timespec = [i64; 2];
+pub const NEVER: Timespec = [0, 0];
 
 /// Returns a timerfd's interval and the time until its next expiration.
-pub fn get(timer: BorrowedFd<'_>) -> io::Result<[Time; 2]> {
+pub fn get(timer: BorrowedFd<'_>) -> io::Result<[Timespec; 2]> {
     let mut times = [NEVER; 2];
     // SAFETY: `times` has the layout of `struct itimerspec` and outlives the call.
     Errno::result(unsafe { libc::timerfd_gettime(timer.as_raw_fd(), (&raw mut times).cast()) })?;
     Ok(times)
 }
 
-pub fn set(timer: BorrowedFd<'_>, flags: i32, times: [Time; 2]) -> io::Result<()> {
+pub fn set(timer: BorrowedFd<'_>, flags: i32, times: [Timespec; 2]) -> io::Result<()> {
     // SAFETY: `times` has the layout of `struct itimerspec` and outlives the call.
     Errno::result(unsafe {
         libc::timerfd_settime(timer.as_raw_fd(), flags, (&raw const times).cast(), ptr::null_mut())

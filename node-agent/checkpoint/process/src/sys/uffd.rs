@@ -29,7 +29,7 @@ const MISSING: u64 = 1;
 const MESSAGE_BYTES: usize = 32;
 
 /// Maximum number of events per read.
-const MESSAGES: usize = 16;
+const EVENTS_PER_READ: usize = 16;
 
 /// The userfaultfd of one address space.
 #[derive(Debug)]
@@ -37,13 +37,13 @@ pub struct Uffd(OwnedFd);
 
 /// A userfaultfd event. The thread that caused the event blocks until the event is read.
 #[derive(Debug)]
-pub enum Message {
+pub enum UffdEvent {
     /// A thread accessed a missing page and is waiting for it.
     Fault { address: u64 },
     /// The process forked. Holds the userfaultfd for the child's address space.
     Forked(Uffd),
     /// A memory range was moved by mremap(2).
-    Moved { from: u64, to: u64, bytes: u64 },
+    Remapped { from: u64, to: u64, bytes: u64 },
     /// The contents of these pages were discarded, but the pages are still mapped.
     Removed(Span),
     /// This address range was unmapped.
@@ -52,7 +52,7 @@ pub enum Message {
 
 /// A failed attempt to fill pages, with the progress made before the error.
 #[derive(Debug)]
-pub struct Stopped {
+pub struct FillError {
     /// Number of bytes filled from the start of the range.
     pub done: u64,
     pub cause: rustix::io::Errno,
@@ -67,7 +67,7 @@ impl AsFd for Uffd {
 impl Uffd {
     /// Takes ownership of a descriptor created with [`NEW`] and enables fork, remap, remove and unmap events.
     /// The descriptor must be nonblocking.
-    pub fn begin(fd: OwnedFd) -> io::Result<Self> {
+    pub fn new(fd: OwnedFd) -> io::Result<Self> {
         let uffd = Self(fd);
         uffd.request(HANDSHAKE, &mut [API, EVENTS, 0])?;
         Ok(uffd)
@@ -79,18 +79,18 @@ impl Uffd {
     }
 
     /// Fills missing pages starting at `address` and wakes the threads waiting for them.
-    pub fn copy(&self, address: u64, pages: &[u8]) -> Result<(), Stopped> {
+    pub fn copy(&self, address: u64, pages: &[u8]) -> Result<(), FillError> {
         let source = pages.as_ptr().expose_provenance() as u64;
         let mut argument = [address, source, pages.len() as u64, 0, 0];
         let done = self.request(COPY, &mut argument);
-        done.map_err(|cause| Stopped { done: reached(argument[4]), cause })
+        done.map_err(|cause| FillError { done: bytes_filled(argument[4]), cause })
     }
 
     /// Fills a missing page with zeros, and wakes the threads that wait for it.
-    pub fn zero(&self, address: u64) -> Result<(), Stopped> {
+    pub fn zero(&self, address: u64) -> Result<(), FillError> {
         let mut argument = [address, PAGE_BYTES, 0, 0];
         let done = self.request(ZERO, &mut argument);
-        done.map_err(|cause| Stopped { done: reached(argument[3]), cause })
+        done.map_err(|cause| FillError { done: bytes_filled(argument[3]), cause })
     }
 
     /// Wakes the threads waiting for a page in `span`, so that they retry the access.
@@ -100,15 +100,15 @@ impl Uffd {
 
     /// Returns whether no process uses the address space any more. Probes by removing a nonexistent write
     /// protection, which has no side effects.
-    pub fn has_ended(&self) -> bool {
+    pub fn has_exited(&self) -> bool {
         const ANYWHERE: u64 = 1 << 20;
         self.request(WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
     }
 
     /// Reads the pending events. Fails if no descriptor can be allocated for a forked child's userfaultfd;
     /// that event can then be read again later.
-    pub fn read(&self) -> io::Result<Vec<Message>> {
-        let mut buffer = [0_u8; MESSAGES * MESSAGE_BYTES];
+    pub fn read(&self) -> io::Result<Vec<UffdEvent>> {
+        let mut buffer = [0_u8; EVENTS_PER_READ * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut buffer) {
             Ok(length) => {
                 let (messages, _) = buffer[..length].as_chunks::<MESSAGE_BYTES>();
@@ -138,25 +138,25 @@ fn last_errno() -> rustix::io::Errno {
 }
 
 /// Converts the kernel's result field to a byte count. A negative result is an errno and counts as 0.
-fn reached(answer: u64) -> u64 {
-    u64::try_from(answer.cast_signed()).unwrap_or(0)
+fn bytes_filled(result: u64) -> u64 {
+    u64::try_from(result.cast_signed()).unwrap_or(0)
 }
 
-fn parse(message: &[u8; MESSAGE_BYTES]) -> io::Result<Message> {
+fn parse(message: &[u8; MESSAGE_BYTES]) -> io::Result<UffdEvent> {
     let (words, _) = message.as_chunks::<8>();
     let word = |at: usize| u64::from_ne_bytes(words[at]);
     let span = Span { start: word(1), end: word(2) };
     match message[0] {
-        0x12 => Ok(Message::Fault { address: word(2) / PAGE_BYTES * PAGE_BYTES }),
+        0x12 => Ok(UffdEvent::Fault { address: word(2) / PAGE_BYTES * PAGE_BYTES }),
         0x13 => {
             let [a, b, c, d, ..] = words[1];
             // SAFETY: the kernel just installed this descriptor for the reader of the event, so nothing else
             // owns it.
-            Ok(Message::Forked(Uffd(unsafe { OwnedFd::from_raw_fd(i32::from_ne_bytes([a, b, c, d])) })))
+            Ok(UffdEvent::Forked(Uffd(unsafe { OwnedFd::from_raw_fd(i32::from_ne_bytes([a, b, c, d])) })))
         }
-        0x14 => Ok(Message::Moved { from: word(1), to: word(2), bytes: word(3) }),
-        0x15 => Ok(Message::Removed(span)),
-        0x16 => Ok(Message::Unmapped(span)),
+        0x14 => Ok(UffdEvent::Remapped { from: word(1), to: word(2), bytes: word(3) }),
+        0x15 => Ok(UffdEvent::Removed(span)),
+        0x16 => Ok(UffdEvent::Unmapped(span)),
         other => Err(io::Error::other(format!("unexpected userfaultfd event {other:#x}"))),
     }
 }

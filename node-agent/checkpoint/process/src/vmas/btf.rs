@@ -16,31 +16,31 @@ const TYPE_BYTES: usize = 12;
 const MEMBER_BYTES: usize = 12;
 
 /// An index of the kernel's BTF types.
-pub struct Types<'a> {
+pub struct BtfTypes<'a> {
     types: &'a [u8],
     strings: &'a [u8],
     /// Byte offset of each type, indexed by type ID.
-    at: Vec<usize>,
+    offsets: Vec<usize>,
 }
 
-impl<'a> Types<'a> {
+impl<'a> BtfTypes<'a> {
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         // The header holds magic, version, flags and its own length, then the offset and length of the type
         // and string sections.
         let header = word(bytes, 4)?;
-        let section = |at: usize| {
-            let start = header.checked_add(word(bytes, at)?)?;
-            bytes.get(start..start.checked_add(word(bytes, at + 4)?)?)
+        let section = |offsets: usize| {
+            let start = header.checked_add(word(bytes, offsets)?)?;
+            bytes.get(start..start.checked_add(word(bytes, offsets + 4)?)?)
         };
         let (types, strings) = (section(8)?, section(16)?);
         // Id 0 stands for `void`, and has no entry.
-        let mut at = vec![usize::MAX];
+        let mut offsets = vec![usize::MAX];
         let mut next = 0;
         while next < types.len() {
-            at.push(next);
+            offsets.push(next);
             next += TYPE_BYTES + following_bytes(word(types, next + 4)?)?;
         }
-        Some(Self { types, strings, at })
+        Some(Self { types, strings, offsets })
     }
 
     /// Returns the BTF ID of a kernel function.
@@ -55,8 +55,8 @@ impl<'a> Types<'a> {
     }
 
     fn find(&self, name: &str, wanted: u32) -> Option<usize> {
-        (1..self.at.len()).find(|number| {
-            let at = self.at[*number];
+        (1..self.offsets.len()).find(|number| {
+            let at = self.offsets[*number];
             self.kind(at) == Some(wanted)
                 && word(self.types, at).is_some_and(|text| self.is_named(text, name))
         })
@@ -64,7 +64,7 @@ impl<'a> Types<'a> {
 
     /// Returns the bit offset of a struct member, searching nested anonymous structs and unions too.
     fn member(&self, structure: usize, name: &str) -> Option<usize> {
-        let at = *self.at.get(structure)?;
+        let at = *self.offsets.get(structure)?;
         if !matches!(self.kind(at)?, kind::STRUCT | kind::UNION) {
             return None;
         }
@@ -144,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn finds_members_at_any_depth_and_functions() {
+    fn finds_nested_members_and_functions() {
         let bytes = sample();
-        let types = Types::parse(&bytes).unwrap();
+        let types = BtfTypes::parse(&bytes).unwrap();
         assert_eq!(
             ["x", "y", "z", "q"].map(|name| types.offset("a", name)),
             [Some(8), Some(8), Some(16), None]
@@ -155,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_cut_off() {
+    fn rejects_truncated_input() {
         let bytes = sample();
-        assert!((0..bytes.len()).all(|length| Types::parse(&bytes[..length]).is_none()));
+        assert!((0..bytes.len()).all(|length| BtfTypes::parse(&bytes[..length]).is_none()));
     }
 }

@@ -2,7 +2,7 @@
 
 /// Flag names, indexed by bit. Unnamed bits and all bits above 31 have changed meaning between kernel
 /// versions.
-pub const NAMES: [&str; 32] = [
+pub const VM_FLAG_NAMES: [&str; 32] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr", "rr", "dc",
     "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",
 ];
@@ -11,7 +11,7 @@ pub const NAMES: [&str; 32] = [
 pub(super) fn names(flags: u64) -> Option<String> {
     let mut names = String::with_capacity(3 * flags.count_ones() as usize);
     for bit in (0..64_usize).filter(|bit| flags >> bit & 1 == 1) {
-        names.extend([NAMES.get(bit).filter(|name| !name.is_empty())?, " "]);
+        names.extend([VM_FLAG_NAMES.get(bit).filter(|name| !name.is_empty())?, " "]);
     }
     Some(names)
 }
@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_named_or_refused() {
+    fn formats_known_flags_and_rejects_unknown() {
         assert_eq!(names(0b0111_0011).as_deref(), Some("rd wr mr mw me "));
         assert_eq!(names(1 << 17 | 1 << 25).as_deref(), Some("dc wf "));
         assert_eq!((names(1 << 11), names(1 << 40)), (None, None));

@@ -4,27 +4,27 @@ use std::fs;
 use std::io::{self, BufRead, Read};
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::btf::{self, Types};
-use dray_linux::bpf::{self, SEQ_WRITE, Threads, step};
+use super::btf::{self, BtfTypes};
+use dray_linux::bpf::{self, IteratorScope, SEQ_WRITE, insn};
 
 /// BTF names of the iterator and of the struct that it iterates over.
 const ITERATOR: &str = "bpf_iter_task_vma";
 const MAPPING: &str = "vm_area_struct";
 
 /// Size of the record that the BPF program writes per mapping: five 64-bit words.
-const RECORD: usize = 40;
+const RECORD_BYTES: usize = 40;
 
 /// Read buffer size. Kept small because the kernel fills the last read with repeated records, which takes
 /// time.
-const READ: usize = 100 * RECORD;
+const READ_BUFFER_BYTES: usize = 100 * RECORD_BYTES;
 
 /// A loaded BPF iterator program that lists a process's mappings.
 #[derive(Debug)]
-pub(super) struct Walker(OwnedFd);
+pub(super) struct VmaWalker(OwnedFd);
 
 /// One memory mapping, as read from the kernel's `vm_area_struct`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mapping {
+pub struct Vma {
     pub start: u64,
     pub end: u64,
     pub flags: u64,
@@ -33,18 +33,19 @@ pub struct Mapping {
     pub path: u64,
 }
 
-impl Mapping {
+impl Vma {
     /// Formats the address range as it appears at the start of a `maps` line.
     pub(super) fn addresses(&self) -> String {
         format!("{:08x}-{:08x} ", self.start, self.end)
     }
 }
 
-impl Walker {
+impl VmaWalker {
     pub(super) fn load() -> io::Result<Self> {
         let bytes = fs::read(btf::FILE)?;
-        let unknown = || io::Error::other("unsupported kernel BTF: the data is malformed or lacks a required type");
-        let types = Types::parse(&bytes).ok_or_else(unknown)?;
+        let unknown =
+            || io::Error::other("unsupported kernel BTF: the data is malformed or lacks a required type");
+        let types = BtfTypes::parse(&bytes).ok_or_else(unknown)?;
         let offset = |member: &str| types.offset(MAPPING, member).ok_or_else(unknown);
         let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
         let (path, dentry) =
@@ -54,11 +55,11 @@ impl Walker {
     }
 
     /// Returns the mappings of process `pid` in ascending address order.
-    pub(super) fn walk(&self, pid: i32) -> io::Result<Vec<Mapping>> {
-        let mut iterator = bpf::iterate(self.0.as_fd(), Threads::One(pid))?;
-        let mut mappings: Vec<Mapping> = Vec::new();
-        let mut record = [0; RECORD];
-        let mut buffered = io::BufReader::with_capacity(READ, &mut iterator);
+    pub(super) fn walk(&self, pid: i32) -> io::Result<Vec<Vma>> {
+        let mut iterator = bpf::iterate(self.0.as_fd(), IteratorScope::One(pid))?;
+        let mut mappings: Vec<Vma> = Vec::new();
+        let mut record = [0; RECORD_BYTES];
+        let mut buffered = io::BufReader::with_capacity(READ_BUFFER_BYTES, &mut iterator);
         while !buffered.fill_buf()?.is_empty() {
             buffered.read_exact(&mut record)?;
             let found = mapping(&record);
@@ -72,11 +73,11 @@ impl Walker {
     }
 }
 
-fn mapping(record: &[u8; RECORD]) -> Mapping {
+fn mapping(record: &[u8; RECORD_BYTES]) -> Vma {
     let (words, _) = record.as_chunks::<8>();
     let [start, end, flags, offset_pages, path] =
         [0, 1, 2, 3, 4].map(|at: usize| u64::from_ne_bytes(words[at]));
-    Mapping { start, end, flags, offset_pages, path }
+    Vma { start, end, flags, offset_pages, path }
 }
 
 /// Builds the iterator program:
@@ -86,28 +87,28 @@ fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u6
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
     const STACK: u8 = 10;
     [
-        step(MOVE, 6, 1, 0, 0),
-        step(LOAD, 7, 6, 16, 0),
-        step(IF_EQUAL, 7, 0, 18, 0),
-        step(LOAD, 1, 7, start, 0),
-        step(STORE, STACK, 1, -40, 0),
-        step(LOAD, 1, 7, end, 0),
-        step(STORE, STACK, 1, -32, 0),
-        step(LOAD, 1, 7, flags, 0),
-        step(STORE, STACK, 1, -24, 0),
-        step(LOAD, 1, 7, offset, 0),
-        step(STORE, STACK, 1, -16, 0),
-        step(LOAD, 1, 7, file, 0),
-        step(IF_EQUAL, 1, 0, 1, 0),
-        step(LOAD, 1, 1, dentry, 0),
-        step(STORE, STACK, 1, -8, 0),
-        step(LOAD, 1, 6, 0, 0),
-        step(LOAD, 1, 1, 0, 0),
-        step(MOVE, 2, STACK, 0, 0),
-        step(ADD, 2, 0, 0, -40),
-        step(SET, 3, 0, 0, 40),
-        step(CALL, 0, 0, 0, SEQ_WRITE),
-        step(SET, 0, 0, 0, 0),
-        step(EXIT, 0, 0, 0, 0),
+        insn(MOVE, 6, 1, 0, 0),
+        insn(LOAD, 7, 6, 16, 0),
+        insn(IF_EQUAL, 7, 0, 18, 0),
+        insn(LOAD, 1, 7, start, 0),
+        insn(STORE, STACK, 1, -40, 0),
+        insn(LOAD, 1, 7, end, 0),
+        insn(STORE, STACK, 1, -32, 0),
+        insn(LOAD, 1, 7, flags, 0),
+        insn(STORE, STACK, 1, -24, 0),
+        insn(LOAD, 1, 7, offset, 0),
+        insn(STORE, STACK, 1, -16, 0),
+        insn(LOAD, 1, 7, file, 0),
+        insn(IF_EQUAL, 1, 0, 1, 0),
+        insn(LOAD, 1, 1, dentry, 0),
+        insn(STORE, STACK, 1, -8, 0),
+        insn(LOAD, 1, 6, 0, 0),
+        insn(LOAD, 1, 1, 0, 0),
+        insn(MOVE, 2, STACK, 0, 0),
+        insn(ADD, 2, 0, 0, -40),
+        insn(SET, 3, 0, 0, 40),
+        insn(CALL, 0, 0, 0, SEQ_WRITE),
+        insn(SET, 0, 0, 0, 0),
+        insn(EXIT, 0, 0, 0, 0),
     ]
 }

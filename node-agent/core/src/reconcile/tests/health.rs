@@ -1,83 +1,90 @@
 //! Tests for how probe results affect a container.
 
 use super::*;
-use crate::health::Standing;
-use crate::observed::examined;
+use crate::health::HealthStatus;
+use crate::observed::probe_targets;
 use dray_model::spec::{RestartMode, RestartPolicy};
-use dray_model::{Desired, TaskPhase};
+use dray_model::{DesiredState, TaskPhase};
 
-fn ill() -> Event {
-    Event::Examined(Standing::Ill { why: "readiness: HTTP 503 from :80/, 3 times in a row".into() })
+fn unhealthy() -> InstanceEvent {
+    InstanceEvent::HealthChanged(HealthStatus::Unhealthy {
+        reason: "readiness: HTTP 503 from :80/, 3 times in a row".into(),
+    })
 }
 
 /// Returns the task's reported phase, readiness and message.
-fn reported(node: &Bench, assignment: &Assignment) -> (TaskPhase, bool, String) {
-    let report = Reports::of(assignment, &node.observed).tasks.into_values().next().unwrap();
+fn reported(node: &TestNode, assignment: &Assignment) -> (TaskPhase, bool, String) {
+    let report = StatusReports::new(assignment, &node.observed).tasks.into_values().next().unwrap();
     (report.phase, !report.unready, report.message)
 }
 
 #[test]
-fn a_task_is_not_ready_before_its_probe_has_succeeded() {
-    let mut node = Bench::default();
-    let run = assignment(&[task(1, Desired::Run)], &[]);
-    node.todo(&run);
-    node.happens("redis-0@1", Event::Examined(Standing::Unready { why: "readiness: no result yet".into() }));
+fn task_is_unready_until_probe_succeeds() {
+    let mut node = TestNode::default();
+    let run = assignment(&[task(1, DesiredState::Run)], &[]);
+    node.step(&run);
+    node.observe(
+        "redis-0@1",
+        InstanceEvent::HealthChanged(HealthStatus::Unready { reason: "readiness: no result yet".into() }),
+    );
     assert_eq!(reported(&node, &run), (TaskPhase::Preparing, true, String::new()));
-    node.happens("redis-0@1", Event::Started);
+    node.observe("redis-0@1", InstanceEvent::Started);
     assert_eq!(reported(&node, &run), (TaskPhase::Running, false, "readiness: no result yet".into()));
-    node.happens("redis-0@1", Event::Examined(Standing::Ready));
+    node.observe("redis-0@1", InstanceEvent::HealthChanged(HealthStatus::Ready));
     assert_eq!(reported(&node, &run), (TaskPhase::Running, true, String::new()));
 }
 
 #[test]
-fn an_ill_container_is_ended_and_started_again_with_back_off() {
-    let mut node = Bench::default();
-    let run = assignment(&[task(1, Desired::Run)], &[]);
-    node.todo(&run);
-    node.happens("redis-0@1", Event::Started);
-    let first = examined(&run, &node.observed);
-    node.happens("redis-0@1", ill());
-    assert!(matches!(node.todo(&run)[..], [Action::Stop { .. }]));
-    assert_eq!(node.todo(&run), [], "one worker at a time");
-    assert!(examined(&run, &node.observed).is_empty());
-    node.happens("redis-0@1", exit(0));
+fn unhealthy_container_restarts_with_backoff() {
+    let mut node = TestNode::default();
+    let run = assignment(&[task(1, DesiredState::Run)], &[]);
+    node.step(&run);
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let first = probe_targets(&run, &node.observed);
+    node.observe("redis-0@1", unhealthy());
+    assert!(matches!(node.step(&run)[..], [InstanceAction::Stop { .. }]));
+    assert_eq!(node.step(&run), [], "one worker at a time");
+    assert!(probe_targets(&run, &node.observed).is_empty());
+    node.observe("redis-0@1", exit(0));
     let why = "readiness: HTTP 503 from :80/, 3 times in a row".into();
     assert_eq!(reported(&node, &run), (TaskPhase::BackOff, true, why));
-    assert_eq!(node.todo(&run), [], "the container is in restart backoff");
+    assert_eq!(node.step(&run), [], "the container is in restart backoff");
     node.now_ms = 1_000;
-    assert_eq!(node.todo(&run), [Action::Start(task(1, Desired::Run))]);
-    node.happens("redis-0@1", Event::Started);
+    assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))]);
+    node.observe("redis-0@1", InstanceEvent::Started);
     assert!(reported(&node, &run).1, "a restart resets the health status");
-    assert_ne!(examined(&run, &node.observed), first, "each run has its own probe results");
+    assert_ne!(probe_targets(&run, &node.observed), first, "each run has its own probe results");
 }
 
 #[test]
-fn a_policy_says_whether_an_ill_container_is_started_again() {
+fn restart_policy_applies_to_unhealthy_container() {
     for (mode, phase) in
         [(RestartMode::OnFailure, TaskPhase::BackOff), (RestartMode::Never, TaskPhase::Exited)]
     {
-        let mut node = Bench::default();
+        let mut node = TestNode::default();
         let restart = RestartPolicy { mode, ..RestartPolicy::default() };
         let template = Template { restart, ..template() };
-        let run = assignment(&[TaskAssignment { template: template.into(), ..task(1, Desired::Run) }], &[]);
-        node.todo(&run);
-        for event in [Event::Started, ill()] {
-            node.happens("redis-0@1", event);
+        let run =
+            assignment(&[TaskAssignment { template: template.into(), ..task(1, DesiredState::Run) }], &[]);
+        node.step(&run);
+        for event in [InstanceEvent::Started, unhealthy()] {
+            node.observe("redis-0@1", event);
         }
-        node.todo(&run);
-        node.happens("redis-0@1", exit(0));
+        node.step(&run);
+        node.observe("redis-0@1", exit(0));
         assert_eq!(reported(&node, &run).0, phase, "{mode:?}");
     }
 }
 
 /// If an unhealthy task's probes still fail after it migrates, the target node restarts the container.
 #[test]
-fn a_move_goes_on_though_the_task_is_ill() {
-    let mut node = Bench::default();
-    let moving = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
-    node.todo(&assignment(&[task(1, Desired::Run)], &[]));
-    node.happens("redis-0@1", Event::Started);
-    assert!(matches!(node.todo(&moving)[..], [Action::Send(_)]));
-    node.happens("redis-0@1", ill());
-    assert_eq!(node.todo(&moving), []);
+fn migration_continues_when_task_is_unhealthy() {
+    let mut node = TestNode::default();
+    let moving =
+        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
+    node.observe("redis-0@1", InstanceEvent::Started);
+    assert!(matches!(node.step(&moving)[..], [InstanceAction::Send(_)]));
+    node.observe("redis-0@1", unhealthy());
+    assert_eq!(node.step(&moving), []);
 }

@@ -1,54 +1,60 @@
 //! Sidecars restart while their task keeps running.
 
 use super::*;
-use crate::observed::examined;
-use crate::several::SidecarNeed;
+use crate::multi_container::SidecarNeed;
+use crate::observed::probe_targets;
 
 /// Returns a node whose running task has a sidecar that needs the given action.
-fn needing(need: SidecarNeed) -> Bench {
-    let mut node = Bench::default();
-    node.todo(&running());
-    node.happens("redis-0@1", Event::Started);
+fn needing(need: SidecarNeed) -> TestNode {
+    let mut node = TestNode::default();
+    node.step(&running());
+    node.observe("redis-0@1", InstanceEvent::Started);
     node.observed.instances.values_mut().for_each(|have| have.sidecar_needs = [("side".into(), need)].into());
     node
 }
 
 fn running() -> Assignment {
-    assignment(&[task(1, Desired::Run)], &[])
+    assignment(&[task(1, DesiredState::Run)], &[])
 }
 
-fn moving() -> Assignment {
-    assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)])
-}
-
-#[test]
-fn a_sidecar_restarts_after_its_backoff_and_counts_as_a_restart() {
-    assert_eq!(needing(SidecarNeed::StartAt(u64::MAX)).todo(&running()), []);
-    let mut node = needing(SidecarNeed::StartAt(0));
-    assert_eq!(node.todo(&running()), [Action::StartSidecar(task(1, Desired::Run), "side".into())]);
-    assert!(examined(&running(), &node.observed).is_empty());
-    assert_eq!(Reports::of(&running(), &node.observed).tasks.into_values().next().unwrap().restarts, 1);
+fn migrating() -> Assignment {
+    assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)])
 }
 
 #[test]
-fn a_migration_and_a_restart_never_overlap() {
+fn sidecar_restart_waits_for_backoff_and_is_counted() {
+    assert_eq!(needing(SidecarNeed::StartAt(u64::MAX)).step(&running()), []);
     let mut node = needing(SidecarNeed::StartAt(0));
-    assert!(matches!(node.todo(&moving())[..], [Action::Send(_)]));
-    assert_eq!(node.todo(&moving()), []);
+    assert_eq!(
+        node.step(&running()),
+        [InstanceAction::StartSidecar(task(1, DesiredState::Run), "side".into())]
+    );
+    assert!(probe_targets(&running(), &node.observed).is_empty());
+    assert_eq!(
+        StatusReports::new(&running(), &node.observed).tasks.into_values().next().unwrap().restarts,
+        1
+    );
+}
+
+#[test]
+fn migration_and_sidecar_restart_never_overlap() {
+    let mut node = needing(SidecarNeed::StartAt(0));
+    assert!(matches!(node.step(&migrating())[..], [InstanceAction::Send(_)]));
+    assert_eq!(node.step(&migrating()), []);
 
     let mut node = needing(SidecarNeed::Stop);
-    assert_eq!(node.todo(&running()), [Action::StopSidecar("side".into())]);
-    assert_eq!(node.todo(&moving()), []);
-    node.happens("redis-0@1", Event::SidecarHandled);
-    assert!(matches!(node.todo(&moving())[..], [Action::Send(_)]));
+    assert_eq!(node.step(&running()), [InstanceAction::StopSidecar("side".into())]);
+    assert_eq!(node.step(&migrating()), []);
+    node.observe("redis-0@1", InstanceEvent::SidecarHandled);
+    assert!(matches!(node.step(&migrating())[..], [InstanceAction::Send(_)]));
 }
 
 #[test]
-fn a_restart_is_cancelled_before_its_task_is_removed() {
+fn sidecar_restart_is_canceled_before_removal() {
     let (mut node, nothing) = (needing(SidecarNeed::StartAt(0)), assignment(&[], &[]));
-    node.todo(&running());
-    assert_eq!(node.todo(&nothing), [Action::Cancel]);
-    assert_eq!(node.todo(&nothing), []);
-    node.happens("redis-0@1", Event::SidecarHandled);
-    assert_eq!(node.todo(&nothing), [Action::Remove]);
+    node.step(&running());
+    assert_eq!(node.step(&nothing), [InstanceAction::Cancel]);
+    assert_eq!(node.step(&nothing), []);
+    node.observe("redis-0@1", InstanceEvent::SidecarHandled);
+    assert_eq!(node.step(&nothing), [InstanceAction::Remove]);
 }

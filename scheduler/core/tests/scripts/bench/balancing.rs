@@ -1,18 +1,18 @@
 //! Script commands for load, placement rules and the balancer.
 
-use super::{Bench, Words, name};
+use super::{Bench, ScriptArgs, name};
 use crate::show;
-use dray_model::placement::{Counted, NodeAffinity, TopologySpread};
+use dray_model::placement::{CountedResources, NodeAffinity, TopologySpread};
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage};
 use dray_model::{CpuMillis, MemoryBytes, NodeName, TaskId, WorkloadSpec};
 use scheduler_core::Op;
-use scheduler_core::balance::{Balancer, Trigger, balance, explain_node, explain_task};
+use scheduler_core::balance::{Balancer, RebalanceTrigger, balance, explain_node, explain_task};
 use scheduler_core::load::Metrics;
 use std::collections::BTreeMap;
 
 /// Simulated task usage, and the leader's metrics and balancer state.
 #[derive(Default)]
-pub(super) struct Measured {
+pub(super) struct SimulatedLoad {
     usage: BTreeMap<TaskId, TaskUsage>,
     metrics: Metrics,
     balancer: Option<Balancer>,
@@ -30,26 +30,26 @@ impl Bench {
     /// apply NAME [cpu= priority= gpu= with= away= require= prefer= spread= strict= tolerate= automatic=no
     /// autoscale=MIN-MAX target=]
     /// ```
-    pub(super) fn balancing(&mut self, words: &Words<'_>) -> Vec<String> {
+    pub(super) fn balancing(&mut self, args: &ScriptArgs<'_>) -> Vec<String> {
         let loads = self.measured.metrics.loads(&self.state, self.now_ms);
-        let listed = |key| words.key(key).into_iter().map(String::from).collect();
-        match words.at(0) {
+        let listed = |key| args.key(key).into_iter().map(String::from).collect();
+        match args.at(0) {
             "use" => self
                 .measured
                 .usage
-                .extend(words.plain[1..].iter().map(|task| (task.parse().unwrap(), usage(words)))),
-            "measure" => self.measure(words.at(1).parse().unwrap(), words.key("except").map(name).as_ref()),
+                .extend(args.positional[1..].iter().map(|task| (task.parse().unwrap(), usage(args)))),
+            "measure" => self.measure(args.at(1).parse().unwrap(), args.key("except").map(name).as_ref()),
             "finish" => self.finish(),
             "taint" => {
-                return self.printed(Op::TaintNode {
-                    node: name(words.at(1)),
+                return self.apply_and_show(Op::TaintNode {
+                    node: name(args.at(1)),
                     add: listed("add"),
                     remove: listed("remove"),
                 });
             }
-            "balancer" => return self.printed(settings(words)),
+            "balancer" => return self.apply_and_show(settings(args)),
             "round" => {
-                if words.key("elected").is_some() {
+                if args.key("elected").is_some() {
                     self.measured.balancer = Some(Balancer::new(self.now_ms));
                 }
                 let ops = self.measured.balancer.get_or_insert(Balancer::new(0)).round(
@@ -60,19 +60,22 @@ impl Bench {
                 return ops.into_iter().map(|op| (show::op(&op), self.apply(None, op).unwrap()).0).collect();
             }
             "rebalance" => {
-                let trigger = Trigger::User(words.plain.get(1).map_or(10, |number| number.parse().unwrap()));
+                let trigger = RebalanceTrigger::User(
+                    args.positional.get(1).map_or(10, |number| number.parse().unwrap()),
+                );
                 let plan = balance(&self.state, &loads, self.now_ms, trigger);
                 let moving = plan.migrations.iter().map(|one| format!("moving {}: {}", one.task, one.reason));
-                let said: Vec<_> = moving.chain(plan.blocked.iter().map(show::stays)).collect();
-                return [self.printed(Op::Rebalance { trigger, chosen: plan.migrations }), said].concat();
+                let message: Vec<_> = moving.chain(plan.blocked.iter().map(show::blocked_task)).collect();
+                return [self.apply_and_show(Op::Rebalance { trigger, chosen: plan.migrations }), message]
+                    .concat();
             }
             _why => {
-                let all = match self.state.node(&name(words.at(1))) {
+                let all = match self.state.node(&name(args.at(1))) {
                     Some(node) => explain_node(&self.state, &loads, node, self.now_ms),
                     None => explain_task(
                         &self.state,
                         &loads,
-                        self.state.task(&words.at(1).parse().unwrap()).unwrap(),
+                        self.state.task(&args.at(1).parse().unwrap()).unwrap(),
                         self.now_ms,
                     ),
                 };
@@ -82,12 +85,12 @@ impl Bench {
         Vec::new()
     }
 
-    fn printed(&mut self, op: Op) -> Vec<String> {
+    fn apply_and_show(&mut self, op: Op) -> Vec<String> {
         show::result(&self.apply(None, op))
     }
 
     fn measure(&mut self, seconds: u64, except: Option<&NodeName>) {
-        let Measured { usage, metrics, .. } = &mut self.measured;
+        let SimulatedLoad { usage, metrics, .. } = &mut self.measured;
         for _ in 0..seconds * 1000 / REPORT_INTERVAL_MS {
             self.now_ms += REPORT_INTERVAL_MS;
             for node in self.state.nodes().values().filter(|node| Some(&node.name) != except) {
@@ -115,47 +118,46 @@ impl Bench {
     }
 }
 
-fn usage(words: &Words<'_>) -> TaskUsage {
-    let bytes = words.key("memory").map_or(0, |text| text.parse::<MemoryBytes>().unwrap().0);
+fn usage(args: &ScriptArgs<'_>) -> TaskUsage {
+    let bytes = args.key("memory").map_or(0, |text| text.parse::<MemoryBytes>().unwrap().0);
     TaskUsage {
-        cpu_millis: words.key("cpu").map_or(0, |text| text.parse::<CpuMillis>().unwrap().0),
-        is_at_limit: words.key("limited").is_some(),
+        cpu_millis: args.key("cpu").map_or(0, |text| text.parse::<CpuMillis>().unwrap().0),
+        is_at_limit: args.key("limited").is_some(),
         working_set_bytes: bytes,
         unreclaimable_bytes: bytes,
         ..TaskUsage::default()
     }
 }
 
-fn settings(words: &Words<'_>) -> Op {
+fn settings(args: &ScriptArgs<'_>) -> Op {
     Op::ConfigureBalancer {
-        mode: words.key("mode").map(|mode| serde_json::from_value(mode.into()).unwrap()),
-        eagerness: words.key("eagerness").map(|number| number.parse().unwrap()),
-        quiet_hours: words.key("quiet").map(|text| text.parse().into_iter().collect()),
+        mode: args.key("mode").map(|mode| serde_json::from_value(mode.into()).unwrap()),
+        eagerness: args.key("eagerness").map(|number| number.parse().unwrap()),
+        quiet_hours: args.key("quiet").map(|text| text.parse().into_iter().collect()),
     }
 }
 
-pub(super) fn gpus(words: &Words<'_>) -> Counted {
-    words.key("gpu").map(|count| ("gpu".into(), count.parse().unwrap())).into_iter().collect()
+pub(super) fn gpus(args: &ScriptArgs<'_>) -> CountedResources {
+    args.key("gpu").map(|count| ("gpu".into(), count.parse().unwrap())).into_iter().collect()
 }
 
-pub(super) fn with_rules(mut spec: WorkloadSpec, words: &Words<'_>) -> WorkloadSpec {
-    let (template, selector) = (&mut spec.template, |key| words.key(key).map(|text| text.parse().unwrap()));
-    let names = |key| words.key(key).into_iter().map(|name| name.parse().unwrap()).collect();
+pub(super) fn with_rules(mut spec: WorkloadSpec, args: &ScriptArgs<'_>) -> WorkloadSpec {
+    let (template, selector) = (&mut spec.template, |key| args.key(key).map(|text| text.parse().unwrap()));
+    let names = |key| args.key(key).into_iter().map(|name| name.parse().unwrap()).collect();
     let rules = [(selector("require"), None), (None, selector("prefer"))]
         .map(|(require, prefer)| NodeAffinity { require, prefer });
     template.affinity.nodes = rules.into_iter().filter(|rule| *rule != NodeAffinity::default()).collect();
     (template.affinity.with, template.affinity.away_from) = (names("with"), names("away"));
     template.topology_spread.extend(
-        words
-            .key("spread")
-            .map(|key| TopologySpread { key: key.into(), strict: words.key("strict").is_some() }),
+        args.key("spread")
+            .map(|key| TopologySpread { key: key.into(), strict: args.key("strict").is_some() }),
     );
-    template.tolerations.extend(words.key("tolerate").map(String::from));
-    template.counted_resources = gpus(words);
-    spec.priority = words.key("priority").map_or(0, |number| number.parse().unwrap());
-    spec.migration.automatic = words.key("automatic").is_none();
-    let target = words.key("target").unwrap_or("500m");
-    spec.autoscaling = words.key("autoscale").and_then(|range| range.split_once('-')).map(|(min, max)| {
+    template.tolerations.extend(args.key("tolerate").map(String::from));
+    template.counted_resources = gpus(args);
+    spec.priority = args.key("priority").map_or(0, |number| number.parse().unwrap());
+    spec.migration.automatic = args.key("automatic").is_none();
+    let target = args.key("target").unwrap_or("500m");
+    spec.autoscaling = args.key("autoscale").and_then(|range| range.split_once('-')).map(|(min, max)| {
         serde_json::from_str(&format!(
             r#"{{"minReplicas": {min}, "maxReplicas": {max}, "targetCpu": "{target}"}}"#
         ))

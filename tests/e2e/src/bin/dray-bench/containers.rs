@@ -1,10 +1,11 @@
 //! Benchmarks a container's lifecycle from creation to deletion, alternating with `runc run` of the same
 //! binary and root filesystem.
 
-use crate::report::{Peer, Report};
+use crate::report::{BaselineSamples, BenchReport};
 use anyhow::{Context, Result, bail, ensure};
 use container_runtime::{
-    Bundle, CgroupRoot, Container, Event, IdMap, InstanceId, LogLimits, Overrides, Runtime, build_spec,
+    Bundle, CgroupRoot, Container, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides,
+    build_spec,
 };
 use oci_spec::image::ImageConfiguration;
 use serde_json::{Value, json};
@@ -14,11 +15,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// First host ID of the containers' user namespace mapping, above the range of any cluster.
-const BASE: u32 = 60_000 * 65_536;
-const PATIENCE: Duration = Duration::from_secs(20);
+const ID_MAP_BASE: u32 = 60_000 * 65_536;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates, starts, waits for and deletes `count` containers.
-pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
+pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
     let bench = Bench::new()?;
     let with_runc = Command::new("runc").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !with_runc {
@@ -26,20 +27,24 @@ pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
     }
     let (mut ours, mut runc) = (Vec::new(), Vec::new());
     for number in 0..count {
-        ours.push(timed(|| bench.ours(number))?);
+        ours.push(timed(|| bench.run_with_dray(number))?);
         if with_runc {
-            runc.push(timed(|| bench.runc(number))?);
+            runc.push(timed(|| bench.run_with_runc(number))?);
         }
     }
-    report.add_spread("container.create_start_delete", &ours, &[Peer { name: "runc", values: &runc }]);
+    report.add_percentiles(
+        "container.create_start_delete",
+        &ours,
+        &[BaselineSamples { name: "runc", values: &runc }],
+    );
     Ok(())
 }
 
 /// Returns how long `run` takes, in milliseconds.
 fn timed(run: impl FnOnce() -> Result<()>) -> Result<f64> {
-    let began = Instant::now();
+    let started = Instant::now();
     run()?;
-    Ok(began.elapsed().as_secs_f64() * 1e3)
+    Ok(started.elapsed().as_secs_f64() * 1e3)
 }
 
 /// Dray's runtime and a runc bundle, both set up to run `/bin/true`.
@@ -63,17 +68,17 @@ impl Bench {
 
     fn bundle(&self, number: u32) -> Result<Bundle> {
         let instance = InstanceId::new(format!("bench-{number}@1"))?;
-        let overrides = Overrides { args: Some(vec!["/bin/true".into()]), ..Overrides::default() };
+        let overrides = SpecOverrides { args: Some(vec!["/bin/true".into()]), ..SpecOverrides::default() };
         Ok(Bundle {
             spec: build_spec(&ImageConfiguration::default(), &overrides)?,
             user: None,
-            idmap: Some(IdMap::at(BASE)),
+            idmap: Some(IdMap::at(ID_MAP_BASE)),
             layers: vec![self.rootfs()],
             writable_dir: self.runtime.instance_dir(&instance),
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
-            role: container_runtime::Role::Alone,
+            role: container_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
             files: Vec::new(),
             instance,
@@ -84,7 +89,7 @@ impl Bench {
         self.dir.path().join("rootfs")
     }
 
-    fn ours(&self, number: u32) -> Result<()> {
+    fn run_with_dray(&self, number: u32) -> Result<()> {
         let bundle = self.bundle(number)?;
         let container = self.runtime.create(&bundle)?;
         let events = container.events()?;
@@ -93,14 +98,18 @@ impl Bench {
         Ok(self.runtime.delete(&bundle.instance)?)
     }
 
-    fn runc(&self, number: u32) -> Result<()> {
+    fn run_with_runc(&self, number: u32) -> Result<()> {
         let mut command = Command::new("runc");
         command
             .arg("--root")
             .arg(self.dir.path().join("runc"))
             .args(["run", "--bundle"])
             .arg(self.dir.path());
-        let output = command.arg(format!("bench-{number}")).stdin(Stdio::null()).output().context("failed to run runc")?;
+        let output = command
+            .arg(format!("bench-{number}"))
+            .stdin(Stdio::null())
+            .output()
+            .context("failed to run runc")?;
         ensure!(output.status.success(), "runc: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
@@ -119,11 +128,11 @@ impl Drop for Bench {
     }
 }
 
-fn wait_for_exit(container: &Container, mut events: container_runtime::Events) -> Result<()> {
+fn wait_for_exit(container: &Container, mut events: container_runtime::ContainerEvents) -> Result<()> {
     let code = loop {
-        match events.next_within(PATIENCE)? {
-            Some(Event::Exited { exit }) => break exit.code,
-            Some(Event::State { state }) => match state.exit {
+        match events.next_within(EXIT_TIMEOUT)? {
+            Some(ShimEvent::Exited { exit }) => break exit.code,
+            Some(ShimEvent::State { state }) => match state.exit {
                 Some(exit) => break exit.code,
                 None => continue,
             },

@@ -1,7 +1,7 @@
 //! Baseline for scheduler writes: a three-member etcd cluster on this machine. As with the schedulers, a
 //! write is durable on two members before it is acknowledged.
 
-use crate::report::Peer;
+use crate::report::BaselineSamples;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
 use std::net::TcpListener;
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 /// Number of individual writes to time.
 const WRITES: usize = 15;
-const PATIENCE: Duration = Duration::from_secs(30);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A three-member etcd cluster and its data. Dropping it kills the members.
-struct Members {
+struct EtcdCluster {
     dir: tempfile::TempDir,
     processes: Vec<Child>,
     endpoints: String,
@@ -21,50 +21,52 @@ struct Members {
 
 /// etcd's write latency and throughput. Empty if etcd can't run on this machine.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
-    took: Vec<f64>,
+pub(crate) struct EtcdWrites {
+    latencies_ms: Vec<f64>,
     per_s: Vec<f64>,
 }
 
-impl Writes {
+impl EtcdWrites {
     /// Benchmarks etcd. On failure, prints the error and returns empty results.
-    pub(crate) fn measure() -> Writes {
+    pub(crate) fn measure() -> EtcdWrites {
         measure().unwrap_or_else(|error| {
             println!("skipping the etcd baseline: {error:#}");
-            Writes::default()
+            EtcdWrites::default()
         })
     }
 
     /// Latency of each `etcdctl put` in milliseconds, including process startup.
-    pub(crate) fn took(&self) -> Peer<'_> {
-        Peer { name: "etcd", values: &self.took }
+    pub(crate) fn latency(&self) -> BaselineSamples<'_> {
+        BaselineSamples { name: "etcd", values: &self.latencies_ms }
     }
 
     /// Writes per second, as measured by `etcdctl check perf` with hundreds of clients.
-    pub(crate) fn per_s(&self) -> Peer<'_> {
-        Peer { name: "etcd", values: &self.per_s }
+    pub(crate) fn throughput(&self) -> BaselineSamples<'_> {
+        BaselineSamples { name: "etcd", values: &self.per_s }
     }
 }
 
-fn measure() -> Result<Writes> {
-    let members = Members::start()?;
-    wait::until("etcd to elect a leader", PATIENCE, || members.ctl(&["put", "probe", "0"]).map(Some))?;
+fn measure() -> Result<EtcdWrites> {
+    let members = EtcdCluster::start()?;
+    wait::until("etcd to elect a leader", ELECTION_TIMEOUT, || {
+        members.ctl(&["put", "probe", "0"]).map(Some)
+    })?;
     let put = |number: usize| {
-        let began = Instant::now();
+        let started = Instant::now();
         members.ctl(&["put", "probe", &number.to_string()])?;
-        Ok(began.elapsed().as_secs_f64() * 1e3)
+        Ok(started.elapsed().as_secs_f64() * 1e3)
     };
-    let took = (1..=WRITES).map(put).collect::<Result<_>>()?;
+    let latencies_ms = (1..=WRITES).map(put).collect::<Result<_>>()?;
     // Ignore the exit status: `check perf` fails below 8,000 writes/s.
-    let said = members.command(&["check", "perf", "--load", "l"]).output()?;
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    let per_s = said.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
-    let per_s = per_s.with_context(|| format!("unexpected output from etcdctl check perf: {said:?}"))?;
-    Ok(Writes { took, per_s: vec![per_s] })
+    let output = members.command(&["check", "perf", "--load", "l"]).output()?;
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let per_s = output.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
+    let per_s = per_s.with_context(|| format!("unexpected output from etcdctl check perf: {output:?}"))?;
+    Ok(EtcdWrites { latencies_ms, per_s: vec![per_s] })
 }
 
-impl Members {
-    fn start() -> Result<Members> {
+impl EtcdCluster {
+    fn start() -> Result<EtcdCluster> {
         let dir = tempfile::tempdir()?;
         let free: Vec<TcpListener> =
             (0..6).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
@@ -74,7 +76,7 @@ impl Members {
         let (peers, clients) = addresses.split_at(3);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(number, peer)| format!("m{number}={peer}")).collect();
-        let mut members = Members { processes: Vec::new(), endpoints: clients.join(","), dir };
+        let mut members = EtcdCluster { processes: Vec::new(), endpoints: clients.join(","), dir };
         for (number, (peer, client)) in peers.iter().zip(clients).enumerate() {
             let name = format!("m{number}");
             let mut command = Command::new("etcd");
@@ -101,7 +103,7 @@ impl Members {
     }
 }
 
-impl Drop for Members {
+impl Drop for EtcdCluster {
     fn drop(&mut self) {
         for process in &mut self.processes {
             // The member may already have exited.

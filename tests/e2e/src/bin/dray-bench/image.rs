@@ -32,7 +32,13 @@ fn read(path: &Path) -> Result<Value> {
 }
 
 fn tar(flags: &str, archive: &Path, into: &Path) -> Result<()> {
-    let status = Command::new("tar").arg(flags).arg(archive).arg("-C").arg(into).status().context("failed to run tar")?;
+    let status = Command::new("tar")
+        .arg(flags)
+        .arg(archive)
+        .arg("-C")
+        .arg(into)
+        .status()
+        .context("failed to run tar")?;
     ensure!(status.success(), "tar {flags} {} failed: {status}", archive.display());
     Ok(())
 }

@@ -6,32 +6,32 @@
 //! plus the longest gaps in CRIU's logs from one extra migration (saved in `target/bench/criu`), or memory
 //! usage.
 
-mod by_hand;
+mod baselines;
 mod containers;
 mod copies;
+mod dirty_tracking;
 mod etcd;
 mod image;
 mod migrations;
 mod network;
-mod peers;
+mod plain_criu;
 mod pulls;
 mod replicas;
 mod report;
 mod resets;
 mod scale;
-mod tracked;
 
 use anyhow::Result;
+use baselines::EngineBaselines;
 use clap::Parser;
 use dray_e2e::interrupt;
-use migrations::Plan;
-use peers::Engines;
-use report::Report;
+use migrations::BenchPlan;
+use report::BenchReport;
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// Maximum number of checkpoint/restore runs for each baseline engine.
-const PEERS: u32 = 10;
+const MAX_BASELINE_RUNS: u32 = 10;
 
 /// Benchmark Dray against plain CRIU, podman and runc
 #[derive(Debug, Parser)]
@@ -79,17 +79,17 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
-    interrupt::takes_down("bench")?;
-    let mut report = Report::default();
+    interrupt::teardown_on_signal("bench")?;
+    let mut report = BenchReport::default();
     let budget = Duration::from_secs(arguments.budget);
-    let plan = Plan { runs: arguments.runs, budget, only: arguments.only.clone() };
-    let mut engines = Engines::default();
-    if plan.includes("peers") || migrations::beside_engines(&plan) {
-        engines = Engines::measure(arguments.runs.min(PEERS), &mut report);
+    let plan = BenchPlan { runs: arguments.runs, budget, only: arguments.only.clone() };
+    let mut engines = EngineBaselines::default();
+    if plan.includes("peers") || migrations::needs_engine_baselines(&plan) {
+        engines = EngineBaselines::measure(arguments.runs.min(MAX_BASELINE_RUNS), &mut report);
     }
     migrations::measure(&plan, &engines, &mut report)?;
     if plan.includes("tracked") {
-        tracked::measure(&mut report)?;
+        dirty_tracking::measure(&mut report)?;
     }
     if plan.includes("resets") {
         resets::measure(&plan, &mut report)?;
@@ -107,7 +107,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         pulls::measure(arguments.image_mb, arguments.image_nodes, arguments.runs, &mut report)?;
     }
     if plan.includes("scale") {
-        let etcd = etcd::Writes::measure();
+        let etcd = etcd::EtcdWrites::measure();
         arguments.hollow.iter().try_for_each(|nodes| scale::measure(*nodes, &etcd, &mut report))?;
     }
     if plan.includes("containers") {

@@ -3,10 +3,10 @@
 
 mod engines;
 
-use crate::report::{Peer, Report, median};
+use crate::report::{BaselineSamples, BenchReport, median};
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, home, program, with};
-use dray_e2e::manifest::{hurried, shell};
+use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, clusters_dir, with_cluster};
+use dray_e2e::manifest::{shell, without_min_ready};
 use dray_e2e::registry::{Layer, Registry, sh};
 use engines::Engine;
 use std::collections::BTreeSet;
@@ -23,25 +23,25 @@ const STARTS_MAX: u32 = 20;
 
 /// Measurements for one engine.
 #[derive(Default)]
-struct Figures {
+struct PullStats {
     pull_s: Vec<f64>,
     start_ms: Vec<f64>,
     disk_mb: Vec<f64>,
 }
 
 /// Runs the pull benchmarks with an image of `mb` megabytes.
-pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> Result<()> {
-    std::fs::create_dir_all(home())?;
+pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport) -> Result<()> {
+    std::fs::create_dir_all(clusters_dir())?;
     // All engines write to the same disk.
-    let dir = tempfile::tempdir_in(home())?;
+    let dir = tempfile::tempdir_in(clusters_dir())?;
     let mut blob_bytes = 0;
-    with("bench", Size { schedulers: 1, nodes: 1 }, |cluster| {
+    with_cluster("bench", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
         let registry = serve(cluster, dir.path())?;
         blob_bytes = put_images(&registry, mb)?;
         let name = format!("{}/large", registry.address);
-        let ours = figures(&Engine::dray(cluster)?, &name, runs)?;
+        let ours = measure_engine(&Engine::dray(cluster)?, &name, runs)?;
         let theirs = |engine: Result<Engine>| {
-            let measured = engine.and_then(|engine| figures(&engine, &name, runs));
+            let measured = engine.and_then(|engine| measure_engine(&engine, &name, runs));
             measured.inspect_err(|error| println!("skipping a pull baseline: {error:#}")).unwrap_or_default()
         };
         let podman = theirs(Engine::podman(cluster, dir.path()));
@@ -49,15 +49,18 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> R
         add(report, mb, [&ours, &podman, &docker]);
         Ok(())
     })?;
-    with("bench", Size { schedulers: 1, nodes }, |cluster| {
+    with_cluster("bench", ClusterSize { schedulers: 1, nodes }, |cluster| {
         let registry = serve(cluster, dir.path())?;
-        let manifest = hurried(&shell("large", nodes.into(), "sleep 3600"))
+        let manifest = without_min_ready(&shell("large", nodes.into(), "sleep 3600"))
             .replace("busybox:1", &format!("{}/large:base", registry.address));
         let took = timed(|| {
-            cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "10m"], manifest.as_bytes())
+            cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "10m"], manifest.as_bytes())
         })?;
         let used: BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
-        ensure!(used.len() == usize::from(nodes), "expected tasks on every node, found them only on {used:?}");
+        ensure!(
+            used.len() == usize::from(nodes),
+            "expected tasks on every node, found them only on {used:?}"
+        );
         let name = format!("image.pull_and_start.{mb}MB.{nodes}nodes");
         report.add(&name, "s", took);
         report.add(
@@ -79,51 +82,53 @@ fn serve(cluster: &Cluster, dir: &Path) -> Result<Registry> {
 /// bytes.
 fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
     // The files are chunks of a real binary, so they compress like those of real images.
-    let (source, bytes) = (program("dray-node-agent")?, mb * 1_000_000 / LAYERS);
+    let (source, bytes) = (built_binary("dray-node-agent")?, mb * 1_000_000 / LAYERS);
     let pieces =
         format!("while cat {}; do :; done | head -c {bytes} | split -a 4 -b {FILE_BYTES}", source.display());
     let mut base = vec![Layer::shell()?];
     for number in 0..LAYERS {
-        base.push(Layer::made_by(&format!("mkdir {number}; {pieces} - {number}/"))?);
+        base.push(Layer::from_script(&format!("mkdir {number}; {pieces} - {number}/"))?);
     }
     registry.put_image("large:base", &Vec::from_iter(&base))?;
     for number in 0..VARIANTS {
-        let own = Layer::made_by("head -c 1MB /dev/urandom >own")?;
+        let own = Layer::from_script("head -c 1MB /dev/urandom >own")?;
         registry.put_image(&format!("large:{number}"), &Vec::from_iter(base.iter().chain([&own])))?;
     }
     Ok(base.iter().map(|layer| layer.blob.len()).sum())
 }
 
-fn figures(engine: &Engine, name: &str, runs: u32) -> Result<Figures> {
-    let (mut figures, base) = (Figures::default(), format!("{name}:base"));
+fn measure_engine(engine: &Engine, name: &str, runs: u32) -> Result<PullStats> {
+    let (mut stats, base) = (PullStats::default(), format!("{name}:base"));
     for run in 0..runs.min(PULLS_MAX) {
         if run > 0 {
             engine.remove(&base)?;
         }
         // Flush first, so that a run doesn't pay for earlier runs' dirty pages.
         rustix::fs::sync();
-        figures.pull_s.push(timed(|| engine.run(&base))?);
+        stats.pull_s.push(timed(|| engine.run(&base))?);
     }
     rustix::fs::sync();
     for _ in 0..runs.min(STARTS_MAX) {
-        figures.start_ms.push(timed(|| engine.run(&base))? * 1e3);
+        stats.start_ms.push(timed(|| engine.run(&base))? * 1e3);
     }
     (0..VARIANTS).try_for_each(|number| engine.run(&format!("{name}:{number}")))?;
     let used = sh(&engine.store, "du -s --block-size=1MB .")?;
-    figures.disk_mb.push(used.split_whitespace().next().context("du printed no output")?.parse()?);
-    Ok(figures)
+    stats.disk_mb.push(used.split_whitespace().next().context("du printed no output")?.parse()?);
+    Ok(stats)
 }
 
-fn add(report: &mut Report, mb: usize, [ours, podman, docker]: [&Figures; 3]) {
-    let mut add = |name: &str, unit, of: fn(&Figures) -> &[f64]| {
-        let peers =
-            [Peer { name: "podman", values: of(podman) }, Peer { name: "docker", values: of(docker) }];
-        report.add_beside(name, unit, median(of(ours)), &peers);
+fn add(report: &mut BenchReport, mb: usize, [ours, podman, docker]: [&PullStats; 3]) {
+    let mut add = |name: &str, unit, of: fn(&PullStats) -> &[f64]| {
+        let peers = [
+            BaselineSamples { name: "podman", values: of(podman) },
+            BaselineSamples { name: "docker", values: of(docker) },
+        ];
+        report.add_compared(name, unit, median(of(ours)), &peers);
     };
     let pull = format!("image.pull_and_run.{mb}MB");
-    add(&pull, "s", |figures| &figures.pull_s);
-    add("image.run_present", "ms", |figures| &figures.start_ms);
-    add(&format!("image.disk.{VARIANTS}_with_one_base"), "MB", |figures| &figures.disk_mb);
+    add(&pull, "s", |stats| &stats.pull_s);
+    add("image.run_present", "ms", |stats| &stats.start_ms);
+    add(&format!("image.disk.{VARIANTS}_with_one_base"), "MB", |stats| &stats.disk_mb);
     if !podman.pull_s.is_empty() && report.exceeds(&pull, median(&podman.pull_s) / 2.0) {
         println!("{pull} exceeds its threshold of half of podman's time");
     }
@@ -131,6 +136,6 @@ fn add(report: &mut Report, mb: usize, [ours, podman, docker]: [&Figures; 3]) {
 
 /// Returns how long `work` takes, in seconds.
 fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
-    let began = Instant::now();
-    work().map(|_| began.elapsed().as_secs_f64())
+    let started = Instant::now();
+    work().map(|_| started.elapsed().as_secs_f64())
 }

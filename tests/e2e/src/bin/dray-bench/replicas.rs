@@ -1,25 +1,25 @@
 //! Benchmarks the time from `apply` until many replicas are all running.
 
-use crate::report::Report;
+use crate::report::BenchReport;
 use anyhow::Result;
-use dray_e2e::cluster::{Size, with};
-use dray_e2e::manifest::{COUNT, hurried, shell};
+use dray_e2e::cluster::{ClusterSize, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
 use std::time::Instant;
 
-const SIZE: Size = Size { schedulers: 3, nodes: 3 };
+const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 
 /// Starts `count` replicas.
-pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
+pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
     let mut took = f64::NAN;
-    with("bench", SIZE, |cluster| {
+    with_cluster("bench", SIZE, |cluster| {
         cluster.import("busybox")?;
         // Warm-up: get the image onto every node and use it once.
-        cluster.apply(&shell("first", 3, COUNT))?;
-        (0..3).try_for_each(|slot| cluster.running(&format!("first-{slot}")).map(drop))?;
-        let began = Instant::now();
-        let manifest = hurried(&shell("many", count, COUNT));
-        cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "120s"], manifest.as_bytes())?;
-        took = began.elapsed().as_secs_f64();
+        cluster.apply(&shell("first", 3, COUNTER_SCRIPT))?;
+        (0..3).try_for_each(|slot| cluster.wait_running(&format!("first-{slot}")).map(drop))?;
+        let started = Instant::now();
+        let manifest = without_min_ready(&shell("many", count, COUNTER_SCRIPT));
+        cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "120s"], manifest.as_bytes())?;
+        took = started.elapsed().as_secs_f64();
         Ok(())
     })?;
     report.add(&format!("apply_to_running.{count}"), "s", took);

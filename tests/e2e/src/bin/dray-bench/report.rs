@@ -7,11 +7,11 @@ use serde::Serialize;
 
 /// All metrics of a benchmark run, in the order they were added.
 #[derive(Debug, Default)]
-pub(crate) struct Report(Vec<Figure>);
+pub(crate) struct BenchReport(Vec<Metric>);
 
 /// One row of the report.
 #[derive(Debug, Serialize)]
-struct Figure {
+struct Metric {
     /// Dotted name, such as `migrate.stall.16MiB.idle.unlimited.p50`.
     name: String,
     value: f64,
@@ -25,14 +25,14 @@ struct Figure {
     /// `value` divided by `baseline`.
     ratio: Option<f64>,
     /// Comparisons with all baselines.
-    peers: Vec<Beside>,
+    peers: Vec<Comparison>,
     /// The maximum acceptable value.
-    bar: Option<f64>,
+    threshold: Option<f64>,
 }
 
 /// A baseline's value for the same metric.
 #[derive(Debug, Serialize)]
-struct Beside {
+struct Comparison {
     name: &'static str,
     value: f64,
     /// Dray's value divided by the baseline's.
@@ -42,15 +42,15 @@ struct Beside {
 
 /// A baseline's samples, from the same run on the same machine. Empty if it wasn't measured.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Peer<'a> {
+pub(crate) struct BaselineSamples<'a> {
     pub(crate) name: &'static str,
     pub(crate) values: &'a [f64],
 }
 
-impl Figure {
-    fn new(name: &str, unit: &'static str, value: f64) -> Figure {
+impl Metric {
+    fn new(name: &str, unit: &'static str, value: f64) -> Metric {
         let (name, peers) = (name.to_owned(), Vec::new());
-        Figure {
+        Metric {
             name,
             value,
             unit,
@@ -59,72 +59,79 @@ impl Figure {
             baseline: None,
             ratio: None,
             peers,
-            bar: None,
+            threshold: None,
         }
     }
 
     /// Creates a metric from the `share` quantile of `values`, compared with the baselines.
-    fn of(name: &str, values: &[f64], share: f64, peers: &[Peer<'_>]) -> Figure {
-        let figure = Figure {
+    fn of(name: &str, values: &[f64], share: f64, peers: &[BaselineSamples<'_>]) -> Metric {
+        let figure = Metric {
             runs: Some(values.len()),
             quantile: Some(quantile(values.len(), share)),
-            ..Figure::new(name, "ms", percentile(values, share))
+            ..Metric::new(name, "ms", percentile(values, share))
         };
-        figure.beside(share, peers)
+        figure.compared_with(share, peers)
     }
 
     /// Adds a comparison with the `share` quantile of each baseline. Skips baselines without samples.
-    fn beside(self, share: f64, peers: &[Peer<'_>]) -> Figure {
-        let beside = |peer: &Peer<'_>| {
+    fn compared_with(self, share: f64, peers: &[BaselineSamples<'_>]) -> Metric {
+        let beside = |peer: &BaselineSamples<'_>| {
             let theirs = percentile(peer.values, share);
-            Beside { name: peer.name, value: theirs, ratio: self.value / theirs, runs: peer.values.len() }
+            Comparison { name: peer.name, value: theirs, ratio: self.value / theirs, runs: peer.values.len() }
         };
-        let peers: Vec<Beside> = peers.iter().filter(|peer| !peer.values.is_empty()).map(beside).collect();
+        let peers: Vec<Comparison> =
+            peers.iter().filter(|peer| !peer.values.is_empty()).map(beside).collect();
         let (baseline, ratio) = (peers.first().map(|peer| peer.value), peers.first().map(|peer| peer.ratio));
-        Figure { baseline, ratio, peers, ..self }
+        Metric { baseline, ratio, peers, ..self }
     }
 
     fn row(&self) -> [String; 7] {
         let number = |value: f64| format!("{value:.2}");
         let runs = self.runs.map(|runs| format!("{} of {runs}", self.quantile.unwrap_or("median")));
-        let beside = |peer: &Beside| format!("{} {:.2} (n={})", peer.name, peer.value, peer.runs);
+        let beside = |peer: &Comparison| format!("{} {:.2} (n={})", peer.name, peer.value, peer.runs);
         let peers: Vec<String> = self.peers.iter().map(beside).collect();
         let ratios: Vec<String> = self.peers.iter().map(|peer| number(peer.ratio)).collect();
         let cells = [self.name.clone(), number(self.value), self.unit.to_owned(), runs.unwrap_or_default()];
         let [name, value, unit, runs] = cells;
-        let bar = self.bar.map(number).unwrap_or_default();
+        let bar = self.threshold.map(number).unwrap_or_default();
         [name, value, unit, runs, peers.join("\n"), ratios.join("\n"), bar]
     }
 }
 
-impl Report {
+impl BenchReport {
     /// Adds a single value without a baseline.
     pub(crate) fn add(&mut self, name: &str, unit: &'static str, value: f64) {
-        self.push(Figure::new(name, unit, value));
+        self.push(Metric::new(name, unit, value));
     }
 
     /// Adds a value and compares it with the baselines' medians. Pass the most comparable baseline first.
-    pub(crate) fn add_beside(&mut self, name: &str, unit: &'static str, value: f64, peers: &[Peer<'_>]) {
-        self.push(Figure::new(name, unit, value).beside(0.5, peers));
+    pub(crate) fn add_compared(
+        &mut self,
+        name: &str,
+        unit: &'static str,
+        value: f64,
+        peers: &[BaselineSamples<'_>],
+    ) {
+        self.push(Metric::new(name, unit, value).compared_with(0.5, peers));
     }
 
     /// Adds the p50 and p99 of samples in milliseconds, compared with the baselines. Pass the most comparable
     /// baseline first.
-    pub(crate) fn add_spread(&mut self, name: &str, values: &[f64], peers: &[Peer<'_>]) {
+    pub(crate) fn add_percentiles(&mut self, name: &str, values: &[f64], peers: &[BaselineSamples<'_>]) {
         for (suffix, share) in [("p50", 0.5), ("p99", 0.99)] {
-            self.push(Figure::of(&format!("{name}.{suffix}"), values, share, peers));
+            self.push(Metric::of(&format!("{name}.{suffix}"), values, share, peers));
         }
     }
 
     /// Adds the median of samples that have no baseline.
     pub(crate) fn add_median(&mut self, name: &str, unit: &'static str, values: &[f64]) {
-        let figure = Figure::new(name, unit, median(values));
-        self.push(Figure { runs: Some(values.len()), quantile: Some("median"), ..figure });
+        let metric = Metric::new(name, unit, median(values));
+        self.push(Metric { runs: Some(values.len()), quantile: Some("median"), ..metric });
     }
 
-    fn push(&mut self, figure: Figure) {
-        println!("{}: {:.2} {}", figure.name, figure.value, figure.unit);
-        self.0.push(figure);
+    fn push(&mut self, metric: Metric) {
+        println!("{}: {:.2} {}", metric.name, metric.value, metric.unit);
+        self.0.push(metric);
     }
 
     /// Looks up the value of a metric by name.
@@ -133,20 +140,26 @@ impl Report {
     }
 
     /// Records `most` as the threshold of an existing metric, and returns whether the metric exceeds it.
-    pub(crate) fn exceeds(&mut self, name: &str, most: f64) -> bool {
+    pub(crate) fn exceeds(&mut self, name: &str, max: f64) -> bool {
         let figure = self.0.iter_mut().find(|figure| figure.name == name);
         figure.is_some_and(|figure| {
-            figure.bar = Some(most);
-            figure.value > most
+            figure.threshold = Some(max);
+            figure.value > max
         })
     }
 
     /// Prints the table and writes `target/bench/report.json`.
     pub(crate) fn write(&self) -> Result<()> {
         let mut table = Table::new();
-        table
-            .load_style(presets::UTF8_FULL_CONDENSED)
-            .set_header(["metric", "value", "unit", "statistic", "baselines", "ratio", "threshold"]);
+        table.load_style(presets::UTF8_FULL_CONDENSED).set_header([
+            "metric",
+            "value",
+            "unit",
+            "statistic",
+            "baselines",
+            "ratio",
+            "threshold",
+        ]);
         for figure in &self.0 {
             table.add_row(figure.row());
         }
@@ -196,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_values_that_were_measured() {
+    fn percentile_uses_nearest_rank() {
         let values: Vec<f64> = (1..=200).rev().map(f64::from).collect();
         for (share, value) in [(0.5, 100.0), (0.99, 198.0), (1.0, 200.0)] {
             assert!((percentile(&values, share) - value).abs() < f64::EPSILON);
@@ -206,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_percentile_is_called_what_it_is() {
+    fn p99_of_few_samples_is_labeled_maximum() {
         for (count, share, name) in
             [(50, 0.5, "median"), (1, 0.99, "maximum"), (50, 0.99, "maximum"), (99, 0.99, "maximum")]
         {
@@ -216,20 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn the_first_peer_that_was_measured_is_the_baseline() {
+    fn first_measured_baseline_sets_ratio() {
         let peers = [("none", &[][..]), ("near", &[20.0][..]), ("far", &[40.0, 40.0][..])];
-        let peers = peers.map(|(name, values)| Peer { name, values });
-        let figure = Figure::of("x", &[10.0, 10.0, 10.0], 0.5, &peers);
+        let peers = peers.map(|(name, values)| BaselineSamples { name, values });
+        let figure = Metric::of("x", &[10.0, 10.0, 10.0], 0.5, &peers);
         assert_eq!((figure.baseline, figure.ratio), (Some(20.0), Some(0.5)));
-        let row = [
-            "x",
-            "10.00",
-            "ms",
-            "median of 3",
-            "near 20.00 (n=1)\nfar 40.00 (n=2)",
-            "0.50\n0.25",
-            "",
-        ];
+        let row = ["x", "10.00", "ms", "median of 3", "near 20.00 (n=1)\nfar 40.00 (n=2)", "0.50\n0.25", ""];
         assert_eq!(figure.row(), row);
     }
 }

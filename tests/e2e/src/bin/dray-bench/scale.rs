@@ -2,10 +2,10 @@
 //! machine. The schedulers can't distinguish hollow nodes from real ones, so sessions, assignments, reports
 //! and the Raft log are realistic.
 
-use crate::etcd::Writes;
-use crate::report::{Report, median, millis};
+use crate::etcd::EtcdWrites;
+use crate::report::{BenchReport, median, millis};
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::program;
+use dray_e2e::cluster::built_binary;
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -18,48 +18,48 @@ const WORKLOADS: u32 = 10;
 /// Number of single-replica scale-ups to time.
 const CHANGES: u32 = 15;
 /// Timeout for all nodes to attach, and for all tasks to be placed.
-const PATIENCE: Duration = Duration::from_secs(600);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A local cluster with hollow nodes, removed on drop.
-pub(crate) struct Hollow {
+pub(crate) struct HollowCluster {
     dir: tempfile::TempDir,
     clusterctl: PathBuf,
 }
 
 /// Benchmarks a cluster of `nodes` hollow nodes, with etcd's writes as the baseline.
-pub(crate) fn measure(nodes: u32, etcd: &Writes, report: &mut Report) -> Result<()> {
-    let began = Instant::now();
-    let cluster = Hollow::new(nodes)?;
-    report.add(&format!("scale.nodes.{nodes}"), "s", began.elapsed().as_secs_f64());
+pub(crate) fn measure(nodes: u32, etcd: &EtcdWrites, report: &mut BenchReport) -> Result<()> {
+    let started = Instant::now();
+    let cluster = HollowCluster::new(nodes)?;
+    report.add(&format!("scale.nodes.{nodes}"), "s", started.elapsed().as_secs_f64());
 
     let total = nodes * TASKS_PER_NODE;
-    let began = Instant::now();
+    let started = Instant::now();
     let manifests = (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
     cluster.apply(&manifests.collect::<Vec<_>>())?;
     let running = |workload: &Value| workload["status"]["running"].as_u64().unwrap_or_default();
     wait_for("all tasks", || Ok(count(&cluster.get("workloads")?, running) >= u64::from(total)))?;
-    let rate = f64::from(total) / began.elapsed().as_secs_f64();
-    report.add_beside(&format!("scale.assigned_per_s.{nodes}"), "1/s", rate, &[etcd.per_s()]);
+    let rate = f64::from(total) / started.elapsed().as_secs_f64();
+    report.add_compared(&format!("scale.assigned_per_s.{nodes}"), "1/s", rate, &[etcd.throughput()]);
 
     cluster.apply(&[workload("probe", 1)])?;
-    let took = (0..CHANGES).map(|change| cluster.change(change)).collect::<Result<Vec<f64>>>()?;
-    report.add_beside(&format!("scale.change.p50.{nodes}"), "ms", median(&took), &[etcd.took()]);
+    let took = (0..CHANGES).map(|change| cluster.time_scale_up(change)).collect::<Result<Vec<f64>>>()?;
+    report.add_compared(&format!("scale.change.p50.{nodes}"), "ms", median(&took), &[etcd.latency()]);
     let (leader, follower) = cluster.schedulers()?;
     report.add(&format!("scale.memory.leader.{nodes}"), "MiB", memory_mib(leader.1)?);
     report.add(&format!("scale.memory.follower.{nodes}"), "MiB", memory_mib(follower.1)?);
 
     cluster.ctl(&["local", "kill", &leader.0])?;
-    let took = cluster.change(CHANGES)?;
+    let took = cluster.time_scale_up(CHANGES)?;
     report.add(&format!("scale.failover.{nodes}"), "ms", took);
     // This change overlaps with all nodes reattaching to the new leader.
-    let took = cluster.change(CHANGES + 1)?;
+    let took = cluster.time_scale_up(CHANGES + 1)?;
     report.add(&format!("scale.after_failover.{nodes}"), "ms", took);
     Ok(())
 }
 
-impl Hollow {
-    pub(crate) fn new(nodes: u32) -> Result<Hollow> {
-        let cluster = Hollow { dir: tempfile::tempdir()?, clusterctl: program("clusterctl")? };
+impl HollowCluster {
+    pub(crate) fn new(nodes: u32) -> Result<HollowCluster> {
+        let cluster = HollowCluster { dir: tempfile::tempdir()?, clusterctl: built_binary("clusterctl")? };
         cluster.ctl(&["local", "up", "--nodes", "1", "--hollow", &nodes.to_string(), "--wait", "300s"])?;
         let image = dray_e2e::cluster::repository().join("target/images/busybox.tar");
         cluster.ctl(&["image", "import", &image.to_string_lossy()])?;
@@ -99,10 +99,10 @@ impl Hollow {
 
     /// Scales up by one replica and returns the milliseconds until the new task runs, including `clusterctl`
     /// startup.
-    fn change(&self, number: u32) -> Result<f64> {
-        let began = Instant::now();
+    fn time_scale_up(&self, number: u32) -> Result<f64> {
+        let started = Instant::now();
         self.ctl(&["scale", "probe", "--replicas", &(number + 2).to_string(), "--wait", "--timeout", "60s"])?;
-        Ok(millis(u64::try_from(began.elapsed().as_micros())?))
+        Ok(millis(u64::try_from(started.elapsed().as_micros())?))
     }
 
     /// Returns the name and PID of the leader and of one follower.
@@ -126,7 +126,7 @@ impl Hollow {
     }
 }
 
-impl Drop for Hollow {
+impl Drop for HollowCluster {
     fn drop(&mut self) {
         if let Err(error) = self.ctl(&["local", "down"]) {
             eprintln!("{error:#}");
@@ -145,9 +145,9 @@ fn count(list: &Value, of: impl Fn(&Value) -> u64) -> u64 {
 }
 
 fn wait_for(what: &str, is_there: impl Fn() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     while !is_there()? {
-        ensure!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
+        ensure!(started.elapsed() < CONVERGENCE_TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(500));
     }
     Ok(())

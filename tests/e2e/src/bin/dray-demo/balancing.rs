@@ -3,8 +3,8 @@
 
 use crate::chart::{Timeline, svg};
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::client::{connected, read_integer};
-use dray_e2e::cluster::{Cluster, Size, repository, with_limits};
+use dray_e2e::client::{connect_from, read_integer};
+use dray_e2e::cluster::{Cluster, ClusterSize, repository, with_limits};
 use dray_e2e::manifest::redis;
 use serde_json::Value;
 use std::io::{BufReader, Write};
@@ -25,50 +25,56 @@ const RISE_S: f32 = 20.0;
 const END_S: f32 = 130.0;
 
 /// Runs the scenario and returns its paragraph for the closing summary.
-pub(crate) fn perform(name: &str, say: &dyn Fn(&str)) -> Result<String> {
-    say(&format!("clusterctl local up --node-cpu {NODE_CPU}: starting a cluster of 3 small nodes"));
-    let mut shown = String::new();
-    with_limits(name, Size { schedulers: 1, nodes: 3 }, (NODE_CPU, "512Mi"), |cluster| {
-        let timeline = record(cluster, &start(cluster, say)?, say)?;
-        shown = sum_up(&timeline)?;
+pub(crate) fn run(name: &str, log: &dyn Fn(&str)) -> Result<String> {
+    log(&format!("clusterctl local up --node-cpu {NODE_CPU}: starting a cluster of 3 small nodes"));
+    let mut summary = String::new();
+    with_limits(name, ClusterSize { schedulers: 1, nodes: 3 }, (NODE_CPU, "512Mi"), |cluster| {
+        let timeline = record(cluster, &start(cluster, log)?, log)?;
+        summary = summarize(&timeline)?;
         let file = repository().join("target/balancing.svg");
         std::fs::write(&file, svg(&timeline)).with_context(|| file.display().to_string())?;
-        say("wrote a chart of CPU usage and latency to target/balancing.svg");
+        log("wrote a chart of CPU usage and latency to target/balancing.svg");
         Ok(())
     })?;
-    Ok(shown)
+    Ok(summary)
 }
 
 /// Starts the services on node-1, and connects a client to each.
-fn start(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
+fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
     cluster.import("redis")?;
     cluster.ctl(&["balancer", "--mode", "auto"])?;
     let others = |verb| ["node-2", "node-3"].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop));
     others("cordon")?;
     let connect = |name: &&str| {
         cluster.apply(&redis(1, "60s").replacen("name: redis", &format!("name: {name}"), 1))?;
-        let address = SocketAddr::new(cluster.running(&format!("{name}-0"))?.ip.into(), 6379);
+        let address = SocketAddr::new(cluster.wait_running(&format!("{name}-0"))?.ip.into(), 6379);
         let netns = cluster.netns("node-3")?;
-        std::thread::spawn(move || connected(Some(&netns), address))
+        std::thread::spawn(move || connect_from(Some(&netns), address))
             .join()
             .map_err(|_| anyhow!("client thread panicked"))?
     };
     let streams = SERVICES.iter().map(connect).collect();
     others("uncordon")?;
-    say(&format!("services {} are running on node-1, each with a client on one TCP connection", SERVICES.join(", ")));
+    log(&format!(
+        "services {} are running on node-1, each with a client on one TCP connection",
+        SERVICES.join(", ")
+    ));
     streams
 }
 
-fn record(cluster: &Cluster, streams: &[TcpStream], say: &dyn Fn(&str)) -> Result<Timeline> {
-    let (loops, began) = (calibrate(&streams[0])?, Instant::now());
+fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Result<Timeline> {
+    let (loops, started) = (calibrate(&streams[0])?, Instant::now());
     let mut timeline = Timeline { rise_s: RISE_S, end_s: END_S, ..Timeline::default() };
     scope(|scope| {
         let clients: Vec<_> =
-            streams.iter().map(|stream| scope.spawn(move || work(stream, loops, began))).collect();
-        watch(cluster, began, &mut timeline, say)?;
+            streams.iter().map(|stream| scope.spawn(move || run_client(stream, loops, started))).collect();
+        watch(cluster, started, &mut timeline, log)?;
         for client in clients {
             timeline.latencies.extend(
-                client.join().map_err(|_| anyhow!("client thread panicked"))?.context("client request failed")?,
+                client
+                    .join()
+                    .map_err(|_| anyhow!("client thread panicked"))?
+                    .context("client request failed")?,
             );
         }
         Ok(timeline)
@@ -76,13 +82,13 @@ fn record(cluster: &Cluster, streams: &[TcpStream], say: &dyn Fn(&str)) -> Resul
 }
 
 /// Records node CPU usage and completed migrations until the scenario ends.
-fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn Fn(&str)) -> Result<()> {
+fn watch(cluster: &Cluster, started: Instant, timeline: &mut Timeline, log: &dyn Fn(&str)) -> Result<()> {
     let mut has_risen = false;
-    while began.elapsed().as_secs_f32() < END_S {
+    while started.elapsed().as_secs_f32() < END_S {
         sleep(Duration::from_secs(2));
-        let at_s = began.elapsed().as_secs_f32();
+        let at_s = started.elapsed().as_secs_f32();
         if at_s >= RISE_S && !std::mem::replace(&mut has_risen, true) {
-            say("load rises: the clients now send almost 5x as many requests");
+            log("load rises: the clients now send almost 5x as many requests");
         }
         let nodes: Value = serde_json::from_str(&cluster.ctl(&["top", "nodes", "-o", "json"])?)?;
         let percent = |node: &Value| {
@@ -94,7 +100,7 @@ fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn F
             cluster.migrations()?.iter().filter(|one| one.phase == "cleaned").skip(timeline.migrations.len())
         {
             let what = format!("{} to {}", migration.task, migration.target);
-            say(&format!(
+            log(&format!(
                 "the load balancer live-migrated {what} (frozen for {} ms). Reason: {}",
                 migration.freeze_us / 1000,
                 migration.reason
@@ -107,11 +113,11 @@ fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn F
 
 /// Sends one request that makes Redis burn CPU and increment a counter. Returns the counter and the latency.
 fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
-    let (script, began) =
+    let (script, started) =
         (format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')"), Instant::now());
     stream
         .write_all(format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len()).as_bytes())?;
-    Ok((read_integer(&mut BufReader::new(stream))?, began.elapsed()))
+    Ok((read_integer(&mut BufReader::new(stream))?, started.elapsed()))
 }
 
 /// Returns the number of script iterations that take [`REQUEST_CPU`] on this machine.
@@ -125,10 +131,10 @@ fn calibrate(stream: &TcpStream) -> Result<u64> {
 }
 
 /// Sends requests at a fixed rate. Returns each request's send time in seconds and latency in milliseconds.
-fn work(stream: &TcpStream, loops: u64, began: Instant) -> Result<Vec<(f32, f32)>> {
-    let (mut latencies, mut last, mut due) = (Vec::new(), None, began);
-    while began.elapsed().as_secs_f32() < END_S {
-        let at_s = began.elapsed().as_secs_f32();
+fn run_client(stream: &TcpStream, loops: u64, started: Instant) -> Result<Vec<(f32, f32)>> {
+    let (mut latencies, mut last, mut due) = (Vec::new(), None, started);
+    while started.elapsed().as_secs_f32() < END_S {
+        let at_s = started.elapsed().as_secs_f32();
         let (count, took) = request(stream, loops)?;
         ensure!(
             last.replace(count).is_none_or(|last| count == last + 1),
@@ -143,7 +149,7 @@ fn work(stream: &TcpStream, loops: u64, began: Instant) -> Result<Vec<(f32, f32)
     Ok(latencies)
 }
 
-fn sum_up(timeline: &Timeline) -> Result<String> {
+fn summarize(timeline: &Timeline) -> Result<String> {
     let first_s = timeline.migrations.first().context("the load balancer did not migrate any task")?.0;
     let phases: [(&str, Range<f32>); 3] =
         [("normal", 5.0..RISE_S), ("overloaded", RISE_S..first_s - 3.0), ("balanced", END_S - 10.0..END_S)];

@@ -2,22 +2,22 @@
 //! migrated to another node and back under a single-connection client, with the Raft leader killed in
 //! between. Third, PostgreSQL is drained off a node and back under pgbench.
 
-mod act;
 mod balancing;
 mod chart;
 mod database;
 mod redis;
+mod scenario;
 mod table;
 
-use act::Act;
 use anyhow::{Context, Result};
-use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::interrupt;
+use scenario::ScenarioResult;
 use std::process::ExitCode;
 use std::time::Instant;
 
 const NAME: &str = "demo";
-const SIZE: Size = Size { schedulers: 3, nodes: 3 };
+const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 
 fn main() -> ExitCode {
     match run() {
@@ -30,31 +30,31 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<()> {
-    interrupt::takes_down(NAME)?;
-    let began = Instant::now();
-    let say = |text: &str| println!("[{:5.1} s] {text}", began.elapsed().as_secs_f32());
-    let balanced = balancing::perform(NAME, &say)?;
-    say("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
-    let mut acts = Vec::new();
-    with(NAME, SIZE, |cluster| {
-        acts = show(cluster, &say)?;
+    interrupt::teardown_on_signal(NAME)?;
+    let started = Instant::now();
+    let log = |text: &str| println!("[{:5.1} s] {text}", started.elapsed().as_secs_f32());
+    let balanced = balancing::run(NAME, &log)?;
+    log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
+    let mut results = Vec::new();
+    with_cluster(NAME, SIZE, |cluster| {
+        results = run_migration_scenarios(cluster, &log)?;
         Ok(())
     })?;
-    say("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are left behind");
+    log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are left behind");
     println!("\nSummary (all checks passed):\n{balanced}");
-    acts.iter().for_each(|act| println!("{}", act.shown()));
+    results.iter().for_each(|act| println!("{}", act.summary_item()));
     Ok(())
 }
 
 /// Runs the Redis and PostgreSQL scenarios, prints their statistics and verifies the results.
-fn show(cluster: &mut Cluster, say: &dyn Fn(&str)) -> Result<Vec<Act>> {
-    let first = redis::perform(cluster, say)?;
+fn run_migration_scenarios(cluster: &mut Cluster, log: &dyn Fn(&str)) -> Result<Vec<ScenarioResult>> {
+    let first = redis::run(cluster, log)?;
     cluster.up().context("failed to restart the killed scheduler")?;
-    let second = database::perform(cluster, say)?;
-    let acts = vec![first, second];
-    println!("\n{}", table::of(&acts));
-    acts.iter().for_each(|act| println!("{}", act.counted()));
+    let second = database::run(cluster, log)?;
+    let results = vec![first, second];
+    println!("\n{}", table::build(&results));
+    results.iter().for_each(|act| println!("{}", act.counts_line()));
     println!();
-    acts.iter().try_for_each(Act::judge)?;
-    Ok(acts)
+    results.iter().try_for_each(ScenarioResult::verify)?;
+    Ok(results)
 }

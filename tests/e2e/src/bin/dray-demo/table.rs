@@ -1,39 +1,46 @@
 //! The demo's results table: one column per migration, with phase durations and statistics.
 
-use crate::act::{Act, Moved};
+use crate::scenario::{ScenarioResult, TimedMigration};
 use comfy_table::{Table, presets};
 use dray_e2e::view::Migration;
 
 const PHASES: [&str; 6] = ["reserved", "prepared", "frozen", "committed", "resumed", "cleaned"];
 
 /// The steps that account for most of the freeze time, as (row label, step name).
-const STEPS: [(&str, &str); 3] =
-    [("  dump processes", "dump"), ("  transfer state", "transfer"), ("  restore processes", "restore processes")];
+const STEPS: [(&str, &str); 3] = [
+    ("  dump processes", "dump"),
+    ("  transfer state", "transfer"),
+    ("  restore processes", "restore processes"),
+];
 
 /// Builds the table from the migrations of all scenarios.
-pub(crate) fn of(acts: &[Act]) -> Table {
+pub(crate) fn build(results: &[ScenarioResult]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
-    let row = |name: &str, cell: &dyn Fn(&Act, &Moved) -> String| -> Vec<String> {
-        let cells = acts.iter().flat_map(|act| act.moves.iter().map(move |moved| cell(act, moved)));
+    let row = |name: &str, cell: &dyn Fn(&ScenarioResult, &TimedMigration) -> String| -> Vec<String> {
+        let cells = results.iter().flat_map(|act| act.migrations.iter().map(move |moved| cell(act, moved)));
         std::iter::once(name.to_owned()).chain(cells).collect()
     };
-    let figure =
+    let stat_row =
         |name: &str, cell: &dyn Fn(&Migration) -> String| row(name, &|_, moved| cell(&moved.migration));
-    table.set_header(figure("migration", &|m| format!("{} {}\n{} → {}", m.name, m.task, m.source, m.target)));
+    table.set_header(stat_row("migration", &|m| {
+        format!("{} {}\n{} → {}", m.name, m.task, m.source, m.target)
+    }));
     for pair in PHASES.windows(2) {
         let took = |m: &Migration| between(m, pair[0], pair[1]).unwrap_or_else(|| "-".into());
-        table.add_row(figure(&format!("{} → {}", pair[0], pair[1]), &took));
+        table.add_row(stat_row(&format!("{} → {}", pair[0], pair[1]), &took));
     }
-    table.add_row(figure("freeze time", &|m| millis(m.freeze_us)));
+    table.add_row(stat_row("freeze time", &|m| millis(m.freeze_us)));
     for (name, step) in STEPS {
-        table.add_row(figure(name, &|m| took(m, step)));
+        table.add_row(stat_row(name, &|m| step_duration(m, step)));
     }
-    table.add_row(row("downtime seen by clients", &|act, moved| wait(act.longest_wait_us(moved))));
-    table.add_row(row("max latency outside migrations", &|act, _| wait(act.usual_wait_us())));
-    table.add_row(figure("memory size", &|m| mebibytes(m.memory_bytes)));
-    table.add_row(figure("data transferred", &|m| mebibytes(m.bytes)));
-    table.add_row(figure("  while frozen", &|m| mebibytes(m.frozen_bytes)));
+    table.add_row(row("downtime seen by clients", &|act, moved| format_latency(act.downtime_us(moved))));
+    table.add_row(row("max latency outside migrations", &|act, _| {
+        format_latency(act.max_normal_latency_us())
+    }));
+    table.add_row(stat_row("memory size", &|m| mebibytes(m.memory_bytes)));
+    table.add_row(stat_row("data transferred", &|m| mebibytes(m.bytes)));
+    table.add_row(stat_row("  while frozen", &|m| mebibytes(m.frozen_bytes)));
     table
 }
 
@@ -48,13 +55,13 @@ fn between(migration: &Migration, from: &str, until: &str) -> Option<String> {
 }
 
 /// Formats the duration of the migration step named `step`.
-fn took(migration: &Migration, step: &str) -> String {
+fn step_duration(migration: &Migration, step: &str) -> String {
     let found = migration.steps.iter().find(|measured| measured.name == step);
     found.map_or_else(|| "-".into(), |step| millis(step.took_us))
 }
 
 /// Formats a client latency. Zero means below 5 ms, because shorter latencies aren't recorded.
-fn wait(us: u64) -> String {
+fn format_latency(us: u64) -> String {
     if us == 0 { "< 5 ms".into() } else { millis(us) }
 }
 

@@ -1,7 +1,7 @@
 //! File state under test: memory-mapped files, an unlinked open file, and files that are continuously
 //! rewritten.
 
-use crate::{Checked, locked, sys};
+use crate::{SelfCheck, locked, sys};
 use anyhow::{Context, Result, ensure};
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::{self, File, OpenOptions};
@@ -19,7 +19,7 @@ const MAPPED_WORDS: usize = 256 * 1024;
     clippy::cast_possible_truncation,
     reason = "both constants are small, and the C struct stores them as short"
 )]
-const LOCKED: libc::flock = libc::flock {
+const RANGE_LOCK: libc::flock = libc::flock {
     l_type: libc::F_WRLCK as i16,
     l_whence: libc::SEEK_SET as i16,
     l_start: 120,
@@ -30,20 +30,20 @@ const DELETED_BYTES: usize = 1 << 20;
 const FILES: usize = 64;
 
 /// A file with a shared writable mapping and a byte-range lock, as SQLite uses.
-pub(crate) struct Mapped {
+pub(crate) struct MappedFile {
     file: File,
     words: &'static [AtomicU64],
     round: u64,
 }
 
-impl Mapped {
-    pub(crate) fn begin(path: &Path) -> Result<Mapped> {
+impl MappedFile {
+    pub(crate) fn create(path: &Path) -> Result<MappedFile> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
         let file = file.with_context(|| path.display().to_string())?;
         file.set_len((MAPPED_WORDS * 8) as u64)?;
         let words = sys::map_shared(&file, MAPPED_WORDS)?;
-        fcntl(&file, FcntlArg::F_SETLK(&LOCKED)).context("failed to lock the mapped file")?;
-        let mut mapped = Mapped { file, words, round: 0 };
+        fcntl(&file, FcntlArg::F_SETLK(&RANGE_LOCK)).context("failed to lock the mapped file")?;
+        let mut mapped = MappedFile { file, words, round: 0 };
         mapped.fill();
         Ok(mapped)
     }
@@ -62,14 +62,18 @@ impl Mapped {
     }
 }
 
-impl Checked for Mapped {
+impl SelfCheck for MappedFile {
     fn name(&self) -> &'static str {
         "mapped file"
     }
 
     fn check(&mut self) -> Result<()> {
         let right = |(word, value): (&AtomicU64, u64)| word.load(Ordering::Relaxed) == value;
-        ensure!(self.words.iter().zip(self.round..).all(right), "contents differ from those written in round {}", self.round);
+        ensure!(
+            self.words.iter().zip(self.round..).all(right),
+            "contents differ from those written in round {}",
+            self.round
+        );
         ensure!(self.is_locked()?, "file lock was lost");
         self.fill();
         Ok(())
@@ -77,22 +81,22 @@ impl Checked for Mapped {
 }
 
 /// A file that is open but unlinked.
-pub(crate) struct Deleted {
+pub(crate) struct DeletedFile {
     file: File,
     round: u8,
 }
 
-impl Deleted {
-    pub(crate) fn begin() -> Result<Deleted> {
+impl DeletedFile {
+    pub(crate) fn create() -> Result<DeletedFile> {
         let path = "/tmp/deleted";
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path).context(path)?;
         fs::remove_file(path)?;
         file.write_all_at(&vec![0; DELETED_BYTES], 0)?;
-        Ok(Deleted { file, round: 0 })
+        Ok(DeletedFile { file, round: 0 })
     }
 }
 
-impl Checked for Deleted {
+impl SelfCheck for DeletedFile {
     fn name(&self) -> &'static str {
         "deleted file"
     }
@@ -100,7 +104,11 @@ impl Checked for Deleted {
     fn check(&mut self) -> Result<()> {
         let mut bytes = vec![0; DELETED_BYTES];
         self.file.read_exact_at(&mut bytes, 0)?;
-        ensure!(bytes.iter().all(|byte| *byte == self.round), "contents differ from those written in round {}", self.round);
+        ensure!(
+            bytes.iter().all(|byte| *byte == self.round),
+            "contents differ from those written in round {}",
+            self.round
+        );
         self.round = self.round.wrapping_add(1);
         Ok(self.file.write_all_at(&vec![self.round; DELETED_BYTES], 0)?)
     }
@@ -108,18 +116,18 @@ impl Checked for Deleted {
 
 /// A directory whose files are in turn replaced by rename, overwritten in place, and deleted and recreated.
 #[derive(Clone)]
-pub(crate) struct Rewritten {
+pub(crate) struct RewrittenFiles {
     dir: PathBuf,
     file_bytes: usize,
     rounds: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Rewritten {
+impl RewrittenFiles {
     /// Creates all files, then starts a thread that keeps rewriting them.
-    pub(crate) fn begin(dir: &Path, file_bytes: usize) -> Result<Rewritten> {
+    pub(crate) fn start(dir: &Path, file_bytes: usize) -> Result<RewrittenFiles> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let rounds = Arc::new(Mutex::new(vec![0; FILES]));
-        let rewritten = Rewritten { dir: dir.to_owned(), file_bytes, rounds };
+        let rewritten = RewrittenFiles { dir: dir.to_owned(), file_bytes, rounds };
         (0..FILES).for_each(|number| rewritten.rewrite(number));
         let thread = rewritten.clone();
         std::thread::Builder::new().name("files".into()).spawn(move || {
@@ -176,7 +184,7 @@ fn content(number: usize, round: u64, bytes: usize) -> Vec<u8> {
     content
 }
 
-impl Checked for Rewritten {
+impl SelfCheck for RewrittenFiles {
     fn name(&self) -> &'static str {
         "files"
     }

@@ -48,7 +48,7 @@ struct Arguments {
 }
 
 /// Process state that can verify that it is intact.
-trait Checked: Send {
+trait SelfCheck: Send {
     /// Returns the name used in error messages.
     fn name(&self) -> &'static str;
 
@@ -58,27 +58,28 @@ trait Checked: Send {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let load = begin(&arguments)?;
-    if arguments.worker { serve::standard_input(&load) } else { serve::listen(&Arc::new(load)) }
+    let load = start(&arguments)?;
+    if arguments.worker { serve::serve_stdin(&load) } else { serve::listen(&Arc::new(load)) }
 }
 
-fn begin(arguments: &Arguments) -> Result<Load> {
-    let memory = memory::begin(arguments);
-    let mut things: Vec<Box<dyn Checked>> = vec![Box::new(memory.clone()), Box::new(memory::Churn::begin()?)];
+fn start(arguments: &Arguments) -> Result<Load> {
+    let memory = memory::start(arguments);
+    let mut checks: Vec<Box<dyn SelfCheck>> =
+        vec![Box::new(memory.clone()), Box::new(memory::Churn::start()?)];
     if let Some(dir) = &arguments.files {
-        things.push(Box::new(files::Rewritten::begin(dir, arguments.file_kib << 10)?));
+        checks.push(Box::new(files::RewrittenFiles::start(dir, arguments.file_kib << 10)?));
     }
     if arguments.everything {
-        things.push(Box::new(files::Mapped::begin("/var/tmp/mapped".as_ref())?));
-        things.push(Box::new(files::Mapped::begin("/dev/shm/mapped".as_ref())?));
-        things.push(Box::new(files::Deleted::begin()?));
-        things.push(Box::new(sockets::Pairs::begin()?));
-        things.push(Box::new(sockets::Conversation::begin(sockets::echo_on_loopback()?)?));
+        checks.push(Box::new(files::MappedFile::create("/var/tmp/mapped".as_ref())?));
+        checks.push(Box::new(files::MappedFile::create("/dev/shm/mapped".as_ref())?));
+        checks.push(Box::new(files::DeletedFile::create()?));
+        checks.push(Box::new(sockets::UnixSocketPairs::create()?));
+        checks.push(Box::new(sockets::EchoStream::start(sockets::echo_on_loopback()?)?));
         sockets::echo_datagrams()?;
     }
-    let workers = (1..arguments.processes).map(|_| workers::Worker::begin(arguments));
+    let workers = (1..arguments.processes).map(|_| workers::Worker::spawn(arguments));
     let workers = workers.collect::<Result<_>>().context("failed to start a worker process")?;
-    Ok(Load::new(memory, things, workers))
+    Ok(Load::new(memory, checks, workers))
 }
 
 /// Locks a mutex, ignoring poisoning: the panic has already been printed, and the data still needs checking.

@@ -5,7 +5,7 @@
 //! the kernel must read as zero afterwards.
 
 use crate::sys::Block;
-use crate::{Arguments, Checked, locked};
+use crate::{Arguments, SelfCheck, locked};
 use anyhow::{Result, ensure};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -17,11 +17,11 @@ const PAGE_BYTES: u64 = 4096;
 /// Interval between bursts of writes.
 const TICK: Duration = Duration::from_millis(2);
 /// Maximum amount of lost time that a writer makes up for after a freeze.
-const CATCH_UP: Duration = Duration::from_millis(20);
+const MAX_CATCH_UP: Duration = Duration::from_millis(20);
 /// Size in words of each block that is allocated, filled and freed. `BLOCKS` of them exist at a time.
 const BLOCK_WORDS: usize = 32 * 1024;
 const BLOCKS: usize = 8;
-const CHURN: Duration = Duration::from_millis(20);
+const CHURN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The test memory of one process.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ struct Slice {
 }
 
 /// Fills the memory and starts the writer threads.
-pub(crate) fn begin(arguments: &Arguments) -> Memory {
+pub(crate) fn start(arguments: &Arguments) -> Memory {
     let threads = arguments.threads.max(1);
     let pages = arguments.mib * PAGES_PER_MIB / threads;
     let hot = if arguments.hot_mib == 0 { pages } else { arguments.hot_mib * PAGES_PER_MIB / threads };
@@ -45,7 +45,7 @@ pub(crate) fn begin(arguments: &Arguments) -> Memory {
     let rate = arguments.rate * 1_000_000 / threads as u64;
     for number in (0..threads).filter(|_| rate > 0 && hot > 0) {
         let memory = memory.clone();
-        std::thread::spawn(move || memory.0[number].keep_changing(rate));
+        std::thread::spawn(move || memory.0[number].write_forever(rate));
     }
     memory
 }
@@ -57,7 +57,7 @@ impl Memory {
     }
 }
 
-impl Checked for Memory {
+impl SelfCheck for Memory {
     fn name(&self) -> &'static str {
         "memory"
     }
@@ -68,18 +68,18 @@ impl Checked for Memory {
 }
 
 /// The writer loop, for a slice that is shared with the checker behind a mutex.
-trait Changing {
-    fn keep_changing(&self, rate: u64);
+trait WriteLoop {
+    fn write_forever(&self, rate: u64);
 }
 
-impl Changing for Mutex<Slice> {
-    fn keep_changing(&self, rate: u64) {
+impl WriteLoop for Mutex<Slice> {
+    fn write_forever(&self, rate: u64) {
         let mut last = Instant::now();
         let mut bytes_due = 0;
         loop {
             std::thread::sleep(TICK);
             let now = Instant::now();
-            let passed = now.duration_since(last).min(CATCH_UP);
+            let passed = now.duration_since(last).min(MAX_CATCH_UP);
             last = now;
             bytes_due += u64::try_from(passed.as_micros()).unwrap_or(0) * rate / 1_000_000;
             locked(self).change(bytes_due / PAGE_BYTES);
@@ -108,7 +108,9 @@ impl Slice {
         for (number, (found, generation)) in self.pages.iter().zip(&self.generations).enumerate() {
             if *found != page(number, *generation) {
                 let (at, was) = (found[0], found[1]);
-                anyhow::bail!("expected page {number} at generation {generation}, found page {at} at generation {was}");
+                anyhow::bail!(
+                    "expected page {number} at generation {generation}, found page {at} at generation {was}"
+                );
             }
         }
         let sum: u64 = self.generations.iter().sum();
@@ -136,22 +138,22 @@ pub(crate) struct Churn(Arc<Mutex<Blocks>>);
 struct Blocks {
     /// Each block with the value that it is filled with.
     blocks: VecDeque<(u64, Block)>,
-    made: u64,
-    wrong: Option<String>,
+    allocated: u64,
+    error: Option<String>,
 }
 
 impl Churn {
-    pub(crate) fn begin() -> Result<Churn> {
+    pub(crate) fn start() -> Result<Churn> {
         let blocks = Arc::new(Mutex::new(Blocks::default()));
         let churn = Churn(blocks.clone());
         std::thread::Builder::new().name("churn".into()).spawn(move || {
             loop {
                 let mut all = locked(&blocks);
                 if let Err(error) = all.next() {
-                    all.wrong = Some(format!("{error:#}"));
+                    all.error = Some(format!("{error:#}"));
                 }
                 drop(all);
-                std::thread::sleep(CHURN);
+                std::thread::sleep(CHURN_INTERVAL);
             }
         })?;
         Ok(churn)
@@ -163,11 +165,11 @@ impl Blocks {
     fn next(&mut self) -> Result<()> {
         let mut block = Block::new(BLOCK_WORDS)?;
         ensure!(block.words().iter().all(|word| *word == 0), "newly mapped block is not zeroed");
-        self.made += 1;
-        block.words().fill(self.made);
-        self.blocks.push_back((self.made, block));
+        self.allocated += 1;
+        block.words().fill(self.allocated);
+        self.blocks.push_back((self.allocated, block));
         if let Some((full_of, block)) = self.blocks.get_mut(BLOCKS / 2) {
-            block.give_back()?;
+            block.discard()?;
             *full_of = 0;
         }
         if self.blocks.len() > BLOCKS {
@@ -177,14 +179,14 @@ impl Blocks {
     }
 }
 
-impl Checked for Churn {
+impl SelfCheck for Churn {
     fn name(&self) -> &'static str {
         "freed memory"
     }
 
     fn check(&mut self) -> Result<()> {
         let mut all = locked(&self.0);
-        if let Some(wrong) = &all.wrong {
+        if let Some(wrong) = &all.error {
             anyhow::bail!("{wrong}");
         }
         for (full_of, block) in &mut all.blocks {

@@ -10,9 +10,9 @@
 //! The server also implements Redis's `INCR`, so that the Redis test client can measure its downtime.
 
 use crate::memory::Memory;
-use crate::sockets::{Conversation, ECHO_LINES, echo_lines};
+use crate::sockets::{EchoStream, TCP_ECHO_PORT, echo_lines};
 use crate::workers::Worker;
-use crate::{Checked, locked};
+use crate::{SelfCheck, locked};
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -22,33 +22,33 @@ use std::sync::{Arc, Mutex};
 /// The control port. Like Redis, it accepts both IPv4 and IPv6 clients.
 const PORT: u16 = 6379;
 /// Port whose connections stay in the listen backlog until an `accept` command.
-const UNSERVED: u16 = 7002;
+const BACKLOG_PORT: u16 = 7002;
 /// Number of lines that follow the first line of an `INCR` request.
 const REST_OF_INCR: usize = 4;
 
 /// The complete state of the workload.
 pub(crate) struct Load {
     memory: Memory,
-    things: Mutex<Vec<Box<dyn Checked>>>,
+    checks: Mutex<Vec<Box<dyn SelfCheck>>>,
     workers: Mutex<Vec<Worker>>,
     counter: AtomicU64,
-    unserved: Mutex<Option<TcpListener>>,
+    backlog_listener: Mutex<Option<TcpListener>>,
     accepted: Mutex<Vec<TcpStream>>,
 }
 
 impl Load {
-    pub(crate) fn new(memory: Memory, things: Vec<Box<dyn Checked>>, workers: Vec<Worker>) -> Load {
+    pub(crate) fn new(memory: Memory, things: Vec<Box<dyn SelfCheck>>, workers: Vec<Worker>) -> Load {
         Load {
             memory,
-            things: Mutex::new(things),
+            checks: Mutex::new(things),
             workers: Mutex::new(workers),
             counter: AtomicU64::new(0),
-            unserved: Mutex::new(None),
+            backlog_listener: Mutex::new(None),
             accepted: Mutex::new(Vec::new()),
         }
     }
 
-    fn answer(&self, line: &str) -> Result<String> {
+    fn handle_command(&self, line: &str) -> Result<String> {
         match line.split_once(' ').unwrap_or((line, "")) {
             ("check", "") => {
                 Ok(self.check().map_or_else(|error| format!("bad: {error:#}"), |()| "ok".into()))
@@ -61,12 +61,12 @@ impl Load {
     }
 
     fn check(&self) -> Result<()> {
-        for thing in locked(&self.things).iter_mut() {
+        for thing in locked(&self.checks).iter_mut() {
             thing.check().with_context(|| thing.name())?;
         }
         for worker in locked(&self.workers).iter_mut() {
-            let said = worker.ask("check")?;
-            ensure!(said == "ok", "worker check failed: {said}");
+            let response = worker.request("check")?;
+            ensure!(response == "ok", "worker check failed: {response}");
         }
         Ok(())
     }
@@ -74,13 +74,13 @@ impl Load {
     fn writes(&self) -> Result<u64> {
         let mut writes = self.memory.writes();
         for worker in locked(&self.workers).iter_mut() {
-            writes += worker.ask("writes")?.parse::<u64>()?;
+            writes += worker.request("writes")?.parse::<u64>()?;
         }
         Ok(writes)
     }
 
     fn accept(&self) -> Result<usize> {
-        let unserved = locked(&self.unserved);
+        let unserved = locked(&self.backlog_listener);
         let listener = unserved.as_ref().context("not listening on the backlog port")?;
         let mut accepted = locked(&self.accepted);
         let before = accepted.len();
@@ -94,22 +94,25 @@ impl Load {
     }
 
     fn talk(&self, peer: SocketAddr) -> Result<()> {
-        locked(&self.things).push(Box::new(Conversation::begin(peer)?));
+        locked(&self.checks).push(Box::new(EchoStream::start(peer)?));
         Ok(())
     }
 }
 
 /// Serves the control port forever.
 pub(crate) fn listen(load: &Arc<Load>) -> Result<()> {
-    let any = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).with_context(|| format!("failed to listen on port {port}"));
-    let unserved = any(UNSERVED)?;
+    let any = |port| {
+        TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))
+            .with_context(|| format!("failed to listen on port {port}"))
+    };
+    let unserved = any(BACKLOG_PORT)?;
     unserved.set_nonblocking(true)?;
-    *locked(&load.unserved) = Some(unserved);
-    echo_lines(any(ECHO_LINES)?)?;
+    *locked(&load.backlog_listener) = Some(unserved);
+    echo_lines(any(TCP_ECHO_PORT)?)?;
     for stream in any(PORT)?.incoming() {
         let (load, stream) = (load.clone(), stream?);
         std::thread::spawn(move || {
-            if let Err(error) = converse(&load, stream) {
+            if let Err(error) = serve_connection(&load, stream) {
                 eprintln!("{error:#}");
             }
         });
@@ -117,7 +120,7 @@ pub(crate) fn listen(load: &Arc<Load>) -> Result<()> {
     Ok(())
 }
 
-fn converse(load: &Load, mut stream: TcpStream) -> Result<()> {
+fn serve_connection(load: &Load, mut stream: TcpStream) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut lines = BufReader::new(stream.try_clone()?);
     let mut line = String::new();
@@ -126,8 +129,9 @@ fn converse(load: &Load, mut stream: TcpStream) -> Result<()> {
             (0..REST_OF_INCR).try_for_each(|_| lines.read_line(&mut line).map(drop))?;
             format!(":{}\r\n", load.counter.fetch_add(1, Ordering::Relaxed) + 1)
         } else {
-            let said = load.answer(line.trim_end()).unwrap_or_else(|error| format!("error: {error:#}"));
-            said + "\n"
+            let response =
+                load.handle_command(line.trim_end()).unwrap_or_else(|error| format!("error: {error:#}"));
+            response + "\n"
         };
         stream.write_all(answer.as_bytes())?;
         line.clear();
@@ -136,9 +140,9 @@ fn converse(load: &Load, mut stream: TcpStream) -> Result<()> {
 }
 
 /// Serves commands on stdin. Worker processes use this, with their parent as the only client.
-pub(crate) fn standard_input(load: &Load) -> Result<()> {
+pub(crate) fn serve_stdin(load: &Load) -> Result<()> {
     for line in std::io::stdin().lines() {
-        println!("{}", load.answer(&line?).unwrap_or_else(|error| format!("error: {error:#}")));
+        println!("{}", load.handle_command(&line?).unwrap_or_else(|error| format!("error: {error:#}")));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Socket state under test: Unix, TCP and UDP sockets with data in flight.
 
-use crate::{Checked, locked};
+use crate::{SelfCheck, locked};
 use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -9,28 +9,28 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Port of the UDP echo server.
-const ECHO_DATAGRAMS: u16 = 7001;
+const UDP_ECHO_PORT: u16 = 7001;
 /// Port of the TCP echo server.
-pub(crate) const ECHO_LINES: u16 = 7003;
+pub(crate) const TCP_ECHO_PORT: u16 = 7003;
 /// An echo stream that makes no progress for this long fails its check.
-const SILENCE: Duration = Duration::from_secs(5);
+const ECHO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Unix socket pairs, each with an unread number in flight.
-pub(crate) struct Pairs {
+pub(crate) struct UnixSocketPairs {
     stream: (UnixStream, UnixStream),
     datagram: (UnixDatagram, UnixDatagram),
     named: (UnixDatagram, UnixDatagram),
     round: u64,
 }
 
-impl Pairs {
-    pub(crate) fn begin() -> Result<Pairs> {
+impl UnixSocketPairs {
+    pub(crate) fn create() -> Result<UnixSocketPairs> {
         let path = "/tmp/datagrams";
         let bound = UnixDatagram::bind(path).context(path)?;
         let sender = UnixDatagram::unbound()?;
         sender.connect(path)?;
         let (stream, datagram) = (UnixStream::pair()?, UnixDatagram::pair()?);
-        let mut pairs = Pairs { stream, datagram, named: (sender, bound), round: 0 };
+        let mut pairs = UnixSocketPairs { stream, datagram, named: (sender, bound), round: 0 };
         pairs.send()?;
         Ok(pairs)
     }
@@ -45,7 +45,7 @@ impl Pairs {
     }
 }
 
-impl Checked for Pairs {
+impl SelfCheck for UnixSocketPairs {
     fn name(&self) -> &'static str {
         "Unix sockets"
     }
@@ -62,7 +62,7 @@ impl Checked for Pairs {
 }
 
 /// A TCP connection that endlessly sends numbered lines and checks their echoes.
-pub(crate) struct Conversation(Arc<Mutex<Progress>>);
+pub(crate) struct EchoStream(Arc<Mutex<Progress>>);
 
 struct Progress {
     lines: u64,
@@ -70,13 +70,13 @@ struct Progress {
     error: Option<String>,
 }
 
-impl Conversation {
-    pub(crate) fn begin(peer: SocketAddr) -> Result<Conversation> {
+impl EchoStream {
+    pub(crate) fn start(peer: SocketAddr) -> Result<EchoStream> {
         let stream = TcpStream::connect(peer).with_context(|| format!("failed to connect to {peer}"))?;
         let progress = Arc::new(Mutex::new(Progress { lines: 0, at: Instant::now(), error: None }));
-        let conversation = Conversation(progress.clone());
+        let conversation = EchoStream(progress.clone());
         std::thread::Builder::new().name("conversation".into()).spawn(move || {
-            if let Err(error) = converse(stream, &progress) {
+            if let Err(error) = run_echo_client(stream, &progress) {
                 locked(&progress).error = Some(format!("{error:#}"));
             }
         })?;
@@ -84,14 +84,17 @@ impl Conversation {
     }
 }
 
-fn converse(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<()> {
+fn run_echo_client(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut answers = BufReader::new(stream.try_clone()?);
     let mut line = String::new();
     for number in 0_u64.. {
         writeln!(stream, "{number}").context("failed to send a line")?;
         line.clear();
-        ensure!(answers.read_line(&mut line).context("failed to receive a line")? > 0, "connection closed after {number} lines");
+        ensure!(
+            answers.read_line(&mut line).context("failed to receive a line")? > 0,
+            "connection closed after {number} lines"
+        );
         ensure!(line.trim_end() == number.to_string(), "received {line:?}, expected {number}");
         let mut progress = locked(progress);
         (progress.lines, progress.at) = (number + 1, Instant::now());
@@ -101,7 +104,7 @@ fn converse(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<()> {
     Ok(())
 }
 
-impl Checked for Conversation {
+impl SelfCheck for EchoStream {
     fn name(&self) -> &'static str {
         "TCP echo stream"
     }
@@ -112,7 +115,11 @@ impl Checked for Conversation {
             anyhow::bail!("{error}");
         }
         let silence = progress.at.elapsed();
-        ensure!(silence < SILENCE, "no progress for {silence:?} after {} lines", progress.lines);
+        ensure!(
+            silence < ECHO_PROGRESS_TIMEOUT,
+            "no progress for {silence:?} after {} lines",
+            progress.lines
+        );
         Ok(())
     }
 }
@@ -141,7 +148,8 @@ pub(crate) fn echo_lines(listener: TcpListener) -> Result<()> {
 
 /// Starts a UDP echo server for IPv4 and IPv6.
 pub(crate) fn echo_datagrams() -> Result<()> {
-    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ECHO_DATAGRAMS)).context("failed to bind the UDP echo port")?;
+    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, UDP_ECHO_PORT))
+        .context("failed to bind the UDP echo port")?;
     std::thread::Builder::new().name("datagrams".into()).spawn(move || {
         let mut buffer = [0; 2048];
         // Ignore receive errors: they report that an earlier datagram was undeliverable.

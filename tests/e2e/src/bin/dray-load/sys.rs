@@ -15,7 +15,8 @@ pub(crate) fn map_shared(file: &File, words: usize) -> Result<&'static [AtomicU6
     let bytes = NonZeroUsize::new(words * size_of::<AtomicU64>()).context("mapping size must not be zero")?;
     let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
     // SAFETY: the kernel picks an unused address, so no existing memory is affected.
-    let start = unsafe { mmap(None, bytes, protection, MapFlags::MAP_SHARED, file, 0) }.context("failed to mmap the file")?;
+    let start = unsafe { mmap(None, bytes, protection, MapFlags::MAP_SHARED, file, 0) }
+        .context("failed to mmap the file")?;
     // SAFETY: the mapping is page-aligned, `words` long, initialized (zero or written by this process) and
     // never unmapped. The file is never truncated, and all access is atomic.
     Ok(unsafe { std::slice::from_raw_parts(start.as_ptr().cast(), words) })
@@ -24,7 +25,7 @@ pub(crate) fn map_shared(file: &File, words: usize) -> Result<&'static [AtomicU6
 const PAGE_BYTES: usize = 4096;
 
 /// `MADV_GUARD_INSTALL` (Linux 6.13): makes any later access to the page fault.
-const INSTALL_GUARD: i32 = 102;
+const MADV_GUARD_INSTALL: i32 = 102;
 
 /// A private anonymous mapping that is unmapped on drop. It is followed by a guard page, like the one below a
 /// thread's stack.
@@ -46,11 +47,11 @@ impl Block {
         let all = bytes.checked_add(PAGE_BYTES).context("mapping size overflows")?;
         let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
         // SAFETY: the kernel picks an unused address, so no existing memory is affected.
-        let start =
-            unsafe { mmap_anonymous(None, all, protection, MapFlags::MAP_PRIVATE) }.context("failed to mmap a block")?;
+        let start = unsafe { mmap_anonymous(None, all, protection, MapFlags::MAP_PRIVATE) }
+            .context("failed to mmap a block")?;
         let mut block = Block { start, bytes, has_guard: false };
         // SAFETY: this affects only the last page of the mapping, which is never read or written.
-        block.has_guard = unsafe { libc::madvise(block.guard(), PAGE_BYTES, INSTALL_GUARD) } == 0;
+        block.has_guard = unsafe { libc::madvise(block.guard(), PAGE_BYTES, MADV_GUARD_INSTALL) } == 0;
         Ok(block)
     }
 
@@ -75,9 +76,10 @@ impl Block {
     }
 
     /// Releases the pages but keeps the mapping (`MADV_DONTNEED`), so the block reads as zero afterwards.
-    pub(crate) fn give_back(&mut self) -> Result<()> {
+    pub(crate) fn discard(&mut self) -> Result<()> {
         // SAFETY: no references to the words exist, and zero is a valid `u64`.
-        unsafe { madvise(self.start, self.bytes.get(), MmapAdvise::MADV_DONTNEED) }.context("madvise(MADV_DONTNEED) failed")
+        unsafe { madvise(self.start, self.bytes.get(), MmapAdvise::MADV_DONTNEED) }
+            .context("madvise(MADV_DONTNEED) failed")
     }
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use dray_e2e::cluster::repository;
 use dray_e2e::interrupt;
-use dray_e2e::soak::{Soak, Tally};
+use dray_e2e::soak::{Soak, SoakResults};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -41,29 +41,35 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<()> {
     // Soak tests with different seeds may run concurrently.
     let name: &str = format!("soak-{}", arguments.first).leak();
-    interrupt::takes_down(name)?;
+    interrupt::teardown_on_signal(name)?;
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
     std::fs::create_dir_all(&keep).with_context(|| keep.display().to_string())?;
-    let soak = Soak { name, first: arguments.first, moves: arguments.moves, keep: keep.clone() };
+    let soak =
+        Soak { name, first_seed: arguments.first, migrations: arguments.moves, output_dir: keep.clone() };
     let terminal = std::io::stderr().is_terminal();
     let tally = soak.run(&mut |tally| progress(tally, arguments.moves, terminal))?;
-    println!("\n{}\n{}", tally.table(), tally.line());
+    println!("\n{}\n{}", tally.table(), tally.summary());
     let report = keep.join("totals.json");
     std::fs::write(&report, serde_json::to_vec_pretty(&tally.json())?)
         .with_context(|| report.display().to_string())?;
     for failure in &tally.failures {
-        println!("\nseed {}: {}", failure.seed, failure.what);
+        println!("\nseed {}: {}", failure.seed, failure.message);
         println!("  logs: {}", keep.join(format!("seed-{}", failure.seed)).display());
     }
-    ensure!(tally.failures.is_empty(), "{} of {} migrations failed their checks", tally.failures.len(), tally.moves());
+    ensure!(
+        tally.failures.is_empty(),
+        "{} of {} migrations failed their checks",
+        tally.failures.len(),
+        tally.total()
+    );
     Ok(())
 }
 
 /// Prints progress: updated in place on a terminal, otherwise one line per ten migrations.
-fn progress(tally: &Tally, of: u64, terminal: bool) {
+fn progress(tally: &SoakResults, of: u64, terminal: bool) {
     if terminal {
-        eprint!("\r{} of {of}: {}   ", tally.moves(), tally.line());
-    } else if tally.moves().is_multiple_of(10) {
-        eprintln!("{} of {of}: {}", tally.moves(), tally.line());
+        eprint!("\r{} of {of}: {}   ", tally.total(), tally.summary());
+    } else if tally.total().is_multiple_of(10) {
+        eprintln!("{} of {of}: {}", tally.total(), tally.summary());
     }
 }

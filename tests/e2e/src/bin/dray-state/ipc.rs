@@ -1,6 +1,6 @@
 //! Checks for memfds, System V IPC and POSIX message queues.
 
-use crate::{Object, sys};
+use crate::{KernelObject, sys};
 use anyhow::{Context, Result, ensure};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,21 +11,21 @@ const SEALS: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEA
 const BYTES: usize = 64 * 1024;
 
 /// A memfd that is sealed against resizing.
-pub(crate) struct Sealed {
+pub(crate) struct SealedMemfd {
     file: File,
     round: u8,
 }
 
-impl Sealed {
-    pub(crate) fn begin() -> Result<Sealed> {
+impl SealedMemfd {
+    pub(crate) fn new() -> Result<SealedMemfd> {
         let file = File::from(sys::memfd(c"state")?);
         file.write_all_at(&[0; BYTES], 0)?;
         sys::seal(file.as_fd(), SEALS)?;
-        Ok(Sealed { file, round: 0 })
+        Ok(SealedMemfd { file, round: 0 })
     }
 }
 
-impl Object for Sealed {
+impl KernelObject for SealedMemfd {
     fn check(&mut self) -> Result<()> {
         let mut bytes = vec![0; BYTES];
         self.file.read_exact_at(&mut bytes, 0)?;
@@ -48,7 +48,7 @@ const SEGMENT_KEY: libc::key_t = 0x5e5;
 const MESSAGE_KEY: libc::key_t = 0x5e6;
 
 impl Semaphores {
-    pub(crate) fn begin() -> Result<Semaphores> {
+    pub(crate) fn new() -> Result<Semaphores> {
         let semaphores = Semaphores { set: sys::semget(SEMAPHORE_KEY, 3)?, round: 0 };
         semaphores.set()?;
         Ok(semaphores)
@@ -59,12 +59,16 @@ impl Semaphores {
     }
 }
 
-impl Object for Semaphores {
+impl KernelObject for Semaphores {
     fn check(&mut self) -> Result<()> {
         ensure!(sys::semget(SEMAPHORE_KEY, 3)? == self.set, "key refers to a different semaphore set");
         for number in 0..3 {
             let value = sys::semaphore(self.set, number)?;
-            ensure!(value == self.round + number, "semaphore value is {value}, expected {}", self.round + number);
+            ensure!(
+                value == self.round + number,
+                "semaphore value is {value}, expected {}",
+                self.round + number
+            );
         }
         self.round = (self.round + 1) % 30_000;
         self.set()
@@ -81,13 +85,13 @@ pub(crate) struct Segment {
 const WORDS: usize = 64 * 512;
 
 impl Segment {
-    pub(crate) fn begin() -> Result<Segment> {
+    pub(crate) fn new() -> Result<Segment> {
         let (id, words) = sys::segment(SEGMENT_KEY, WORDS)?;
         Ok(Segment { id, words, round: 0 })
     }
 }
 
-impl Object for Segment {
+impl KernelObject for Segment {
     /// Checks the segment's contents, and that attaching it again by key maps the same memory.
     fn check(&mut self) -> Result<()> {
         let all =
@@ -95,21 +99,21 @@ impl Object for Segment {
         ensure!(all(self.words, self.round), "segment is not filled with {}", self.round);
         self.round += 1;
         self.words.iter().for_each(|word| word.store(self.round, Ordering::Relaxed));
-        let again = sys::is_attached_again(SEGMENT_KEY, self.words)?;
+        let again = sys::reattach_and_compare(SEGMENT_KEY, self.words)?;
         ensure!(again == Some(self.id), "key refers to a different shared memory segment");
         Ok(())
     }
 }
 
 /// A System V message queue holding five messages of different types.
-pub(crate) struct Messages {
+pub(crate) struct SysvQueue {
     queue: libc::c_int,
     round: u8,
 }
 
-impl Messages {
-    pub(crate) fn begin() -> Result<Messages> {
-        let messages = Messages { queue: sys::msgget(MESSAGE_KEY)?, round: 0 };
+impl SysvQueue {
+    pub(crate) fn new() -> Result<SysvQueue> {
+        let messages = SysvQueue { queue: sys::msgget(MESSAGE_KEY)?, round: 0 };
         messages.send()?;
         Ok(messages)
     }
@@ -119,11 +123,12 @@ impl Messages {
     }
 }
 
-impl Object for Messages {
+impl KernelObject for SysvQueue {
     /// Receives the messages out of order and checks their contents.
     fn check(&mut self) -> Result<()> {
         for kind in [3, 1, 5, 2, 4] {
-            let text = sys::receive_message(self.queue, kind).with_context(|| format!("failed to receive the message of type {kind}"))?;
+            let text = sys::receive_message(self.queue, kind)
+                .with_context(|| format!("failed to receive the message of type {kind}"))?;
             ensure!(text == [self.round; 64], "message of type {kind} has unexpected contents {text:?}");
         }
         self.round = self.round.wrapping_add(1);
@@ -132,14 +137,14 @@ impl Object for Messages {
 }
 
 /// A POSIX message queue holding three messages of different priorities.
-pub(crate) struct Posix {
+pub(crate) struct PosixQueue {
     queue: OwnedFd,
     round: u8,
 }
 
-impl Posix {
-    pub(crate) fn begin() -> Result<Posix> {
-        let posix = Posix { queue: sys::mq_open(c"/state")?, round: 0 };
+impl PosixQueue {
+    pub(crate) fn new() -> Result<PosixQueue> {
+        let posix = PosixQueue { queue: sys::mq_open(c"/state")?, round: 0 };
         posix.send()?;
         Ok(posix)
     }
@@ -151,14 +156,17 @@ impl Posix {
     }
 }
 
-impl Object for Posix {
+impl KernelObject for PosixQueue {
     /// Checks that the queue's capacity is unchanged and that messages arrive in priority order.
     fn check(&mut self) -> Result<()> {
         let fill = sys::mq_fill(self.queue.as_fd())?;
         ensure!(fill == (8, 3), "queue (capacity, length) is {fill:?}, expected (8, 3)");
         for priority in [9, 4, 2] {
             let found = sys::mq_receive(self.queue.as_fd())?;
-            ensure!(found == (vec![self.round; 10], priority), "received {found:?}, expected the message with priority {priority}");
+            ensure!(
+                found == (vec![self.round; 10], priority),
+                "received {found:?}, expected the message with priority {priority}"
+            );
         }
         self.round = self.round.wrapping_add(1);
         self.send()

@@ -26,12 +26,12 @@ struct Arguments {
 }
 
 /// A kernel object that can verify its own state.
-trait Object {
+trait KernelObject {
     /// Verifies the object's state, and changes it for the next check.
     fn check(&mut self) -> Result<()>;
 
     /// Returns an optional statistic to print.
-    fn figure(&self) -> Option<String> {
+    fn stat(&self) -> Option<String> {
         None
     }
 }
@@ -59,27 +59,27 @@ const ALL: [&str; 19] = [
     "mqueue",
 ];
 
-fn make(name: &str) -> Result<Box<dyn Object>> {
+fn create_object(name: &str) -> Result<Box<dyn KernelObject>> {
     Ok(match name {
-        "monotonic" => Box::new(clocks::Clock::begin(libc::CLOCK_MONOTONIC)?),
-        "boottime" => Box::new(clocks::Clock::begin(libc::CLOCK_BOOTTIME)?),
-        "posix-timer" => Box::new(clocks::Remaining::posix()?),
-        "itimer" => Box::new(clocks::Remaining::interval()?),
-        "timerfd" => Box::new(clocks::Beats::begin()?),
-        "timerfd-once" => Box::new(clocks::Remaining::descriptor()?),
-        "signalfd" => Box::new(signals::Queued::begin()?),
-        "pending" => Box::new(signals::Pending::begin()?),
-        "eventfd" => Box::new(queues::Counter::begin(0)?),
-        "semaphore-fd" => Box::new(queues::Counter::begin(libc::EFD_SEMAPHORE)?),
-        "epoll" => Box::new(queues::Polled::begin()?),
-        "inotify" => Box::new(queues::Watch::begin()?),
-        "pipe" => Box::new(queues::Full::begin()?),
-        "socketpair" => Box::new(queues::Passed::begin()?),
-        "memfd" => Box::new(ipc::Sealed::begin()?),
-        "sysv-sem" => Box::new(ipc::Semaphores::begin()?),
-        "sysv-shm" => Box::new(ipc::Segment::begin()?),
-        "sysv-msg" => Box::new(ipc::Messages::begin()?),
-        "mqueue" => Box::new(ipc::Posix::begin()?),
+        "monotonic" => Box::new(clocks::Clock::new(libc::CLOCK_MONOTONIC)?),
+        "boottime" => Box::new(clocks::Clock::new(libc::CLOCK_BOOTTIME)?),
+        "posix-timer" => Box::new(clocks::LongTimer::posix()?),
+        "itimer" => Box::new(clocks::LongTimer::interval()?),
+        "timerfd" => Box::new(clocks::PeriodicTimer::new()?),
+        "timerfd-once" => Box::new(clocks::LongTimer::descriptor()?),
+        "signalfd" => Box::new(signals::QueuedSignals::new()?),
+        "pending" => Box::new(signals::PendingSignal::new()?),
+        "eventfd" => Box::new(queues::EventFdCounter::new(0)?),
+        "semaphore-fd" => Box::new(queues::EventFdCounter::new(libc::EFD_SEMAPHORE)?),
+        "epoll" => Box::new(queues::EpollSet::new()?),
+        "inotify" => Box::new(queues::InotifyWatch::new()?),
+        "pipe" => Box::new(queues::FullPipe::new()?),
+        "socketpair" => Box::new(queues::PassedFd::new()?),
+        "memfd" => Box::new(ipc::SealedMemfd::new()?),
+        "sysv-sem" => Box::new(ipc::Semaphores::new()?),
+        "sysv-shm" => Box::new(ipc::Segment::new()?),
+        "sysv-msg" => Box::new(ipc::SysvQueue::new()?),
+        "mqueue" => Box::new(ipc::PosixQueue::new()?),
         other => bail!("unknown object {other}; must be one of {}", ALL.join(", ")),
     })
 }
@@ -87,9 +87,9 @@ fn make(name: &str) -> Result<Box<dyn Object>> {
 fn main() -> Result<()> {
     let Arguments { objects } = Arguments::parse();
     let names = if objects.is_empty() { ALL.map(String::from).to_vec() } else { objects };
-    let mut held: Vec<(String, Box<dyn Object>)> = Vec::new();
+    let mut held: Vec<(String, Box<dyn KernelObject>)> = Vec::new();
     for name in names {
-        let object = make(&name).with_context(|| name.clone())?;
+        let object = create_object(&name).with_context(|| name.clone())?;
         held.push((name, object));
     }
     let mut wrong: BTreeMap<String, String> = BTreeMap::new();
@@ -99,9 +99,9 @@ fn main() -> Result<()> {
                 wrong.entry(name.clone()).or_insert_with(|| format!("tick {tick}: {error:#}"));
             }
         }
-        let figures: Vec<String> =
-            held.iter().filter_map(|(name, o)| Some(format!("{name}: {}", o.figure()?))).collect();
-        println!("tick {tick}; {}; bad {} {wrong:?}", figures.join(", "), wrong.len());
+        let stats: Vec<String> =
+            held.iter().filter_map(|(name, o)| Some(format!("{name}: {}", o.stat()?))).collect();
+        println!("tick {tick}; {}; bad {} {wrong:?}", stats.join(", "), wrong.len());
         thread::sleep(TICK);
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Checks for file descriptors with pending data: eventfd, epoll, inotify, pipes and Unix sockets.
 
-use crate::{Object, sys};
+use crate::{KernelObject, sys};
 use anyhow::{Context, Result, ensure};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
@@ -11,16 +11,16 @@ use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
 /// An eventfd with a known count.
-pub(crate) struct Counter {
+pub(crate) struct EventFdCounter {
     fd: File,
     count: u64,
     is_semaphore: bool,
 }
 
-impl Counter {
-    pub(crate) fn begin(flags: libc::c_int) -> Result<Counter> {
+impl EventFdCounter {
+    pub(crate) fn new(flags: libc::c_int) -> Result<EventFdCounter> {
         let fd = sys::eventfd(5, flags)?.into();
-        Ok(Counter { fd, count: 5, is_semaphore: flags & libc::EFD_SEMAPHORE != 0 })
+        Ok(EventFdCounter { fd, count: 5, is_semaphore: flags & libc::EFD_SEMAPHORE != 0 })
     }
 
     fn take(&mut self) -> std::io::Result<u64> {
@@ -30,7 +30,7 @@ impl Counter {
     }
 }
 
-impl Object for Counter {
+impl KernelObject for EventFdCounter {
     fn check(&mut self) -> Result<()> {
         if self.is_semaphore {
             for _unit in 0..self.count {
@@ -47,7 +47,7 @@ impl Object for Counter {
 }
 
 /// An epoll instance watching a level-triggered, an edge-triggered and a one-shot descriptor.
-pub(crate) struct Polled {
+pub(crate) struct EpollSet {
     epoll: Epoll,
     writers: Vec<PipeWriter>,
     readers: Vec<PipeReader>,
@@ -56,8 +56,8 @@ pub(crate) struct Polled {
 /// The user data of each epoll registration.
 const KEYS: [u64; 3] = [0x1111_2222_3333_4444, u64::MAX, 7];
 
-impl Polled {
-    pub(crate) fn begin() -> Result<Polled> {
+impl EpollSet {
+    pub(crate) fn new() -> Result<EpollSet> {
         let epoll = Epoll::new(EpollCreateFlags::empty())?;
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for (key, more) in
@@ -69,7 +69,7 @@ impl Polled {
             readers.push(reader);
             writers.push(writer);
         }
-        Ok(Polled { epoll, writers, readers })
+        Ok(EpollSet { epoll, writers, readers })
     }
 
     fn ready(&self) -> Result<Vec<u64>> {
@@ -81,7 +81,7 @@ impl Polled {
     }
 }
 
-impl Object for Polled {
+impl KernelObject for EpollSet {
     /// Checks that all three pipes are reported ready, then writes to each again and rearms the one-shot
     /// descriptor.
     fn check(&mut self) -> Result<()> {
@@ -99,27 +99,27 @@ impl Object for Polled {
 }
 
 /// An inotify watch on a directory.
-pub(crate) struct Watch {
+pub(crate) struct InotifyWatch {
     fd: File,
     number: libc::c_int,
     dir: PathBuf,
-    made: u64,
+    files_created: u64,
 }
 
-impl Watch {
-    pub(crate) fn begin() -> Result<Watch> {
+impl InotifyWatch {
+    pub(crate) fn new() -> Result<InotifyWatch> {
         let dir = PathBuf::from("/var/tmp/watched");
         std::fs::create_dir_all(&dir)?;
         let (fd, number) = sys::watch(c"/var/tmp/watched")?;
-        Ok(Watch { fd: fd.into(), number, dir, made: 0 })
+        Ok(InotifyWatch { fd: fd.into(), number, dir, files_created: 0 })
     }
 }
 
-impl Object for Watch {
+impl KernelObject for InotifyWatch {
     /// Checks that creating a file is reported immediately, with the original watch descriptor.
     fn check(&mut self) -> Result<()> {
-        self.made += 1;
-        let path = self.dir.join(format!("file-{:08}", self.made));
+        self.files_created += 1;
+        let path = self.dir.join(format!("file-{:08}", self.files_created));
         File::create(&path)?;
         std::fs::remove_file(&path)?;
         let mut event = [0; 32];
@@ -129,7 +129,10 @@ impl Object for Watch {
         if number == -1 {
             return Ok(());
         }
-        ensure!(length == event.len() && number == self.number, "unexpected inotify event: {length} bytes, watch descriptor {number}");
+        ensure!(
+            length == event.len() && number == self.number,
+            "unexpected inotify event: {length} bytes, watch descriptor {number}"
+        );
         let name = String::from_utf8_lossy(&event[16..]);
         let name = name.trim_end_matches('\0');
         ensure!(path.ends_with(name), "inotify reported {name}, expected {}", path.display());
@@ -138,7 +141,7 @@ impl Object for Watch {
 }
 
 /// A pipe filled to capacity.
-pub(crate) struct Full {
+pub(crate) struct FullPipe {
     reader: PipeReader,
     writer: PipeWriter,
     first: u32,
@@ -147,10 +150,10 @@ pub(crate) struct Full {
 /// Default pipe capacity (64 KiB), in 32-bit words.
 const PIPE_WORDS: u32 = 16_384;
 
-impl Full {
-    pub(crate) fn begin() -> Result<Full> {
+impl FullPipe {
+    pub(crate) fn new() -> Result<FullPipe> {
         let (reader, writer) = pipe()?;
-        let mut full = Full { reader, writer, first: 0 };
+        let mut full = FullPipe { reader, writer, first: 0 };
         full.write(0, PIPE_WORDS)?;
         Ok(full)
     }
@@ -161,29 +164,33 @@ impl Full {
     }
 }
 
-impl Object for Full {
+impl KernelObject for FullPipe {
     /// Reads one page, checks that it matches what was written 64 KiB earlier, and refills the pipe.
     fn check(&mut self) -> Result<()> {
         let mut page = [0; 4096];
         self.reader.read_exact(&mut page)?;
         let expected: Vec<u8> = (self.first..self.first + 1024).flat_map(u32::to_ne_bytes).collect();
-        ensure!(page[..] == expected[..], "pipe contents differ from what was written at word {}", self.first);
+        ensure!(
+            page[..] == expected[..],
+            "pipe contents differ from what was written at word {}",
+            self.first
+        );
         self.first += 1024;
         self.write(self.first + PIPE_WORDS - 1024, 1024)
     }
 }
 
 /// A Unix socket pair whose in-flight message holds the only reference to a file descriptor (`SCM_RIGHTS`).
-pub(crate) struct Passed {
+pub(crate) struct PassedFd {
     sender: UnixDatagram,
     receiver: UnixDatagram,
     number: u64,
 }
 
-impl Passed {
-    pub(crate) fn begin() -> Result<Passed> {
+impl PassedFd {
+    pub(crate) fn new() -> Result<PassedFd> {
         let (sender, receiver) = UnixDatagram::pair()?;
-        let passed = Passed { sender, receiver, number: 1 };
+        let passed = PassedFd { sender, receiver, number: 1 };
         passed.send()?;
         Ok(passed)
     }
@@ -213,7 +220,7 @@ impl Passed {
     }
 }
 
-impl Object for Passed {
+impl KernelObject for PassedFd {
     fn check(&mut self) -> Result<()> {
         let (number, mut counter) = self.receive()?;
         let mut count = [0; 8];

@@ -221,7 +221,7 @@ pub(crate) fn segment(key: libc::key_t, words: usize) -> io::Result<(libc::c_int
 }
 
 /// Temporarily attaches the segment for `key` a second time. Returns its ID if its contents equal `here`.
-pub(crate) fn is_attached_again(key: libc::key_t, here: &[AtomicU64]) -> io::Result<Option<libc::c_int>> {
+pub(crate) fn reattach_and_compare(key: libc::key_t, here: &[AtomicU64]) -> io::Result<Option<libc::c_int>> {
     let (id, again) = segment(key, here.len())?;
     let same = std::iter::zip(here, again).all(|(one, other)| one.load(Relaxed) == other.load(Relaxed));
     // SAFETY: the segment was just attached at this address, and `again` is not used afterwards.

@@ -9,9 +9,9 @@ const FACTS_BYTES_MAX: usize = 256 << 20;
 
 /// Tracks the number of bytes that a scan has collected so far.
 #[derive(Debug, Default)]
-pub(in crate::preflight) struct Budget(usize);
+pub(in crate::preflight) struct MemoryBudget(usize);
 
-impl Budget {
+impl MemoryBudget {
     pub(super) fn spend(&mut self, bytes: usize) -> io::Result<()> {
         self.0 += bytes;
         self.check()
@@ -35,9 +35,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_look_ends_when_its_memory_is_used_up() {
+    fn scan_fails_when_budget_is_exceeded() {
         let error =
-            process(std::process::id().cast_signed(), &mut Budget(FACTS_BYTES_MAX - 100)).unwrap_err();
+            process(std::process::id().cast_signed(), &mut MemoryBudget(FACTS_BYTES_MAX - 100)).unwrap_err();
         assert!(error.to_string().contains("too many file descriptors"), "{error}");
     }
 }

@@ -10,16 +10,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
-use super::{Budget, Device, deleted_bytes, device, field};
+use super::{Device, MemoryBudget, deleted_bytes, device, field};
 use crate::preflight::database;
-use crate::preflight::deferred::Deferring;
+use crate::preflight::deferred::DeferAcceptListener;
 use checkpoint_fixups::{locks, sockets, watches};
 use checkpoint_process::sys;
 
 /// The fdinfo field that shows `EFD_SEMAPHORE`.
 const SEMAPHORE: &str = "eventfd-semaphore";
 /// File system magic number of POSIX message queues (statfs(2)).
-const MESSAGE_QUEUES: FsWord = 0x1980_0202;
+const MQUEUE_MAGIC: FsWord = 0x1980_0202;
 
 /// The facts collected about one file descriptor.
 #[derive(Debug, Clone, Default)]
@@ -42,14 +42,14 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) is_semaphore: bool,
     pub(in crate::preflight) socket: Option<SocketFacts>,
     /// File locks held through this descriptor.
-    pub(in crate::preflight) locks: Vec<locks::Entry>,
+    pub(in crate::preflight) locks: Vec<locks::LockEntry>,
     /// The open(2) flags.
     pub(in crate::preflight) flags: i32,
     /// The pseudoterminal's index, if the descriptor is a PTY master.
     pub(in crate::preflight) terminal: Option<u64>,
     /// For an inotify descriptor, the device (`major:minor`) and inode of each watched file.
     pub(in crate::preflight) watched: BTreeSet<(String, u64)>,
-    pub(in crate::preflight) deferring: Option<Deferring>,
+    pub(in crate::preflight) defer_accept: Option<DeferAcceptListener>,
     pub(in crate::preflight) is_unread_netlink: bool,
     pub(in crate::preflight) is_message_queue: bool,
     /// Whether the file is an SQLite database that a migration would break (see [`database`]).
@@ -63,12 +63,12 @@ pub(in crate::preflight) struct SocketFacts {
     pub(in crate::preflight) kind: i32,
     pub(in crate::preflight) protocol: i32,
     /// Whether the socket has an upper layer protocol (`TCP_ULP`), such as kTLS.
-    pub(in crate::preflight) is_layered: bool,
+    pub(in crate::preflight) has_ulp: bool,
 }
 
 /// Collects facts about all open file descriptors of a process.
-pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut Budget) -> io::Result<Vec<Descriptor>> {
-    let owner = sockets::Owner::open(pid)?;
+pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Descriptor>> {
+    let owner = sockets::FdOwner::open(pid)?;
     let mut found = Vec::new();
     for entry in fs::read_dir(base.join("fd"))? {
         let entry = entry?;
@@ -98,13 +98,13 @@ pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut Budget) -> io::Res
             flags: field(&info, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok()).unwrap_or(0),
             terminal: number(&info, "tty-index"),
             watched: info.lines().filter_map(watched).collect(),
-            deferring: duplicate.and_then(Deferring::of),
+            defer_accept: duplicate.and_then(DeferAcceptListener::of),
             is_unread_netlink: socket.is_some_and(|socket| socket.family == libc::AF_NETLINK)
                 && duplicate.is_some_and(is_readable),
             is_message_queue: meta.is_file()
-                && statfs(entry.path()).is_ok_and(|system| system.f_type == MESSAGE_QUEUES),
+                && statfs(entry.path()).is_ok_and(|system| system.f_type == MQUEUE_MAGIC),
             is_database: database::would_break(pid, fd, &meta),
-            locks: locks::Entry::of_descriptor(&info).collect(),
+            locks: locks::LockEntry::parse_fdinfo(&info).collect(),
         });
     }
     Ok(found)
@@ -115,7 +115,7 @@ fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
         family: i32::from(socket_domain(socket)?.as_raw()),
         kind: socket_type(socket)?.as_raw().cast_signed(),
         protocol: socket_protocol(socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
-        is_layered: sys::has_upper_protocol(socket.as_fd()),
+        has_ulp: sys::has_upper_protocol(socket.as_fd()),
     })
 }
 
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fdinfo_fields() {
+    fn parses_fdinfo_fields() {
         let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\neventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
         assert_eq!((number(info, "mnt_id"), number(info, SEMAPHORE)), (Some(16), Some(1)));
         assert_eq!(number("pos:\t0\n", SEMAPHORE), None);

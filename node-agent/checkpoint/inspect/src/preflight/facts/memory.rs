@@ -8,7 +8,7 @@ use checkpoint_process::bounded;
 
 /// The memory usage of one process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::preflight) struct Memory {
+pub(in crate::preflight) struct MemoryUsage {
     /// Anonymous memory in bytes, including pages shared copy-on-write since a fork. A restore gives each
     /// process its own copy of such pages.
     pub(in crate::preflight) own_bytes: u64,
@@ -18,13 +18,13 @@ pub(in crate::preflight) struct Memory {
     pub(in crate::preflight) shared_bytes: u64,
     /// The part of `shared_bytes` that isn't backed by a file on a mount, and so must be stored in the
     /// checkpoint.
-    pub(in crate::preflight) nameless_bytes: u64,
+    pub(in crate::preflight) anon_shared_bytes: u64,
 }
 
 /// Pathname prefixes in `smaps` of shared memory that isn't backed by a file on a mount.
-const NAMELESS: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "[anon_shmem:"];
+const ANON_SHARED_PREFIXES: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "[anon_shmem:"];
 
-impl Memory {
+impl MemoryUsage {
     /// Reads the memory usage of a process (proc_pid_smaps(5)). For an exiting process, falls back to the RSS
     /// in `status`, which counts a shared page once per process.
     pub(super) fn of(base: &Path, status: &str) -> Self {
@@ -35,13 +35,13 @@ impl Memory {
         if memory.shared_bytes == 0 {
             return memory;
         }
-        let each = bounded::text(base.join("smaps")).unwrap_or_default();
-        Self { nameless_bytes: nameless(&each).min(memory.shared_bytes), ..memory }
+        let each = bounded::read_to_string(base.join("smaps")).unwrap_or_default();
+        Self { anon_shared_bytes: anon_shared_pss(&each).min(memory.shared_bytes), ..memory }
     }
 
     fn from(text: &str, names: [&str; 3]) -> Self {
         let [own_bytes, file_bytes, shared_bytes] = names.map(|name| kibibytes(text, name));
-        Self { own_bytes, file_bytes, shared_bytes, nameless_bytes: 0 }
+        Self { own_bytes, file_bytes, shared_bytes, anon_shared_bytes: 0 }
     }
 
     /// Returns the number of bytes that the process needs on a target node.
@@ -51,14 +51,14 @@ impl Memory {
 }
 
 /// Sums the proportional set size (PSS) of the shared mappings that have no file on a mount, in bytes.
-fn nameless(smaps: &str) -> u64 {
+fn anon_shared_pss(smaps: &str) -> u64 {
     let (mut total, mut counts) = (0, false);
     for line in smaps.lines() {
         if line.starts_with("Pss:") {
             total += if counts { kibibytes(line, "Pss:") } else { 0 };
         } else if !line.split(' ').next().unwrap_or_default().ends_with(':') {
             let name = line.splitn(6, ' ').nth(5).unwrap_or_default().trim_start();
-            counts = NAMELESS.iter().any(|start| name.starts_with(start));
+            counts = ANON_SHARED_PREFIXES.iter().any(|start| name.starts_with(start));
         }
     }
     total
@@ -109,26 +109,26 @@ mod tests {
         Pss_Anon:   60 kB\nPss_File:  212 kB\nPss_Shmem:  16 kB\nAnonymous:  116 kB\n";
 
     #[test]
-    fn own_pages_count_wholly_and_others_by_share() {
-        let memory = Memory::from(ROLLUP, ["Anonymous:", "Pss_File:", "Pss_Shmem:"]);
+    fn counts_anonymous_fully_and_shared_proportionally() {
+        let memory = MemoryUsage::from(ROLLUP, ["Anonymous:", "Pss_File:", "Pss_Shmem:"]);
         let kib =
             [memory.own_bytes, memory.file_bytes, memory.shared_bytes, memory.total()].map(|b| b / 1024);
         assert_eq!(kib, [116, 212, 16, 344]);
     }
 
     #[test]
-    fn shared_memory_without_a_file() {
+    fn sums_anonymous_shared_memory() {
         let smaps = "7f00-7f01 rw-s 00000000 00:01 1026   /dev/zero (deleted)\nSize: 9 kB\nPss:  8 kB\n\
             Pss_Dirty:  8 kB\nVmFlags: rd wr sh\n\
             7f01-7f02 rw-s 00000000 00:41 3   /dev/shm/x\nPss:  16 kB\n\
             7f02-7f03 rw-p 00000000 00:00 0 \nPss:  32 kB\n\
             7f03-7f04 rw-s 00000000 00:01 7   /memfd:jit (deleted)\nPss:  64 kB\n\
             7f04-7f05 rw-s 00000000 00:01 8   /SYSV0000162e (deleted)\nPss:  128 kB\n";
-        assert_eq!(nameless(smaps), (8 + 64 + 128) * 1024);
+        assert_eq!(anon_shared_pss(smaps), (8 + 64 + 128) * 1024);
     }
 
     #[test]
-    fn a_page_that_a_fork_shares_is_counted_for_each() {
+    fn copy_on_write_pages_count_per_process() {
         let script =
             "x=$(head -c 16777216 /dev/zero | tr '\\0' x); exec 3<&0; (read y <&3) & echo $!; read y; wait";
         let mut parent = Command::new("bash")
@@ -139,7 +139,7 @@ mod tests {
             .unwrap();
         let mut line = String::new();
         BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        let own = |pid: &str| Memory::of(Path::new(&format!("/proc/{pid}")), "").own_bytes;
+        let own = |pid: &str| MemoryUsage::of(Path::new(&format!("/proc/{pid}")), "").own_bytes;
         let (ours, its) = (own(&parent.id().to_string()), own(line.trim()));
         drop(parent.stdin.take());
         parent.wait().unwrap();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn where_a_limit_is() {
+    fn finds_cgroup_memory_limit() {
         let mounts = "33 31 0:30 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu\n\
             35 31 0:32 /up /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory\n";
         let dir = |groups| v1_dir(groups, mounts);

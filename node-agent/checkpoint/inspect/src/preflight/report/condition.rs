@@ -10,7 +10,7 @@ use super::Name;
 /// A state of a process that blocks a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Condition {
+pub enum ProcessCondition {
     /// The container's init process has changed its root to this directory.
     ChangedRoot(PathBuf),
     /// The process shares its address space with another process.
@@ -31,14 +31,14 @@ pub enum Condition {
     Database(PathBuf),
     /// A client has connected to this port without sending data, and the listener's `TCP_DEFER_ACCEPT` period
     /// is too long to wait out.
-    SilentClient(u16),
+    DeferredHandshake(u16),
     /// The socket with this descriptor number hasn't received all the data that a local peer sent before
     /// closing.
     ClosedSender(i32),
 }
 
 /// Formats the condition as a phrase that follows the process name.
-impl fmt::Display for Condition {
+impl fmt::Display for ProcessCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ChangedRoot(root) => write!(f, "has changed its root directory to {}", root.display()),
@@ -51,15 +51,20 @@ impl fmt::Display for Condition {
                 write!(f, "has pending signals, and its user has more than {most} signals queued")
             }
             Self::NoDescriptors(limit) => {
-                write!(f, "is at or near its limit of {limit} open files, leaving too few file descriptors for CRIU")
+                write!(
+                    f,
+                    "is at or near its limit of {limit} open files, leaving too few file descriptors for CRIU"
+                )
             }
-            Self::DeletedWatch(path) => write!(f, "has an inotify watch on the deleted file {}", path.display()),
+            Self::DeletedWatch(path) => {
+                write!(f, "has an inotify watch on the deleted file {}", path.display())
+            }
             Self::Database(path) => write!(
                 f,
                 "has the SQLite database {} open outside a volume, where a migration would change its inode number",
                 path.display()
             ),
-            Self::SilentClient(port) => {
+            Self::DeferredHandshake(port) => {
                 write!(f, "has an idle client on port {port} whose handshake is deferred (TCP_DEFER_ACCEPT)")
             }
             Self::ClosedSender(fd) => {
@@ -69,12 +74,14 @@ impl fmt::Display for Condition {
     }
 }
 
-impl Condition {
+impl ProcessCondition {
     /// Tells the user how to resolve the condition.
     pub(super) fn advice(&self) -> &'static str {
         match self {
             Self::ChangedRoot(_) => "run the application as a child of a shell or of an init such as tini",
-            Self::SharedMemory => "wait for one of the processes to exit, or have the application use threads",
+            Self::SharedMemory => {
+                "wait for one of the processes to exit, or have the application use threads"
+            }
             Self::MainThreadExited => "have the main thread wait for the other threads",
             Self::TracedWithin(_) => "detach the debugger",
             Self::QueuedSignals(_) => "have the application handle its pending signals",
@@ -83,7 +90,7 @@ impl Condition {
             }
             Self::DeletedWatch(_) => "have the application close the file or remove the watch",
             Self::Database(_) => "store the database on a volume",
-            Self::SilentClient(_) => "try again later, or set TCP_DEFER_ACCEPT to at most 30 seconds",
+            Self::DeferredHandshake(_) => "try again later, or set TCP_DEFER_ACCEPT to at most 30 seconds",
             Self::ClosedSender(_) => "have the application read the data or close the connection",
         }
     }

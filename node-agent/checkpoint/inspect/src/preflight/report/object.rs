@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A kernel object that a process uses and that CRIU can't checkpoint and restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
-pub enum Object {
+pub enum UnsupportedObject {
     /// An anonymous inode of an unsupported type.
     Kernel {
         /// The inode's type, such as `io_uring`.
@@ -21,14 +21,12 @@ pub enum Object {
         protocol: i32,
     },
     /// A device file that CRIU can't reopen or map.
-    Device {
-        path: String,
-    },
+    Device { path: String },
     /// An eventfd created with `EFD_SEMAPHORE`. CRIU would restore it without that flag.
     Semaphore,
     /// A TCP socket with an upper layer protocol (`TCP_ULP`). CRIU would restore the socket without that
     /// protocol.
-    Layered,
+    TcpUlp,
     /// A pipe created with `O_DIRECT` (packet mode), which preserves write boundaries.
     PacketPipe,
     /// A TCP socket, which blocks a migration only if it is memory-mapped.
@@ -41,14 +39,12 @@ pub enum Object {
         number: u64,
     },
     /// A POSIX message queue (mq_overview(7)).
-    MessageQueue {
-        name: String,
-    },
+    MessageQueue { name: String },
     /// Memory from memfd_secret(2), which no other process can read.
     SecretMemory,
 }
 
-impl fmt::Display for Object {
+impl fmt::Display for UnsupportedObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Kernel { kind } => write!(f, "a kernel object of type {kind}"),
@@ -65,14 +61,12 @@ impl fmt::Display for Object {
             Self::MessageQueue { name } => write!(f, "the POSIX message queue {name}"),
             Self::SecretMemory => f.write_str("secret memory (memfd_secret)"),
             Self::Semaphore => f.write_str("an eventfd created with EFD_SEMAPHORE"),
-            Self::Layered => {
-                f.write_str("a TCP socket with an upper layer protocol such as kTLS")
-            }
+            Self::TcpUlp => f.write_str("a TCP socket with an upper layer protocol such as kTLS"),
         }
     }
 }
 
-impl Object {
+impl UnsupportedObject {
     /// Tells the user how to stop this object from blocking the migration.
     pub(super) fn advice(&self) -> &'static str {
         match self {
@@ -84,8 +78,10 @@ impl Object {
             }
             Self::TcpSocket => "disable zero-copy receive (TCP_ZEROCOPY_RECEIVE) in the application",
             Self::UnreadNetlink => "have the application read the messages or close the socket",
-            Self::Semaphore | Self::PacketPipe => "have the application close it or create it without that flag",
-            Self::Layered => {
+            Self::Semaphore | Self::PacketPipe => {
+                "have the application close it or create it without that flag"
+            }
+            Self::TcpUlp => {
                 "disable kernel TLS in the application (for nginx: remove ssl_conf_command Options KTLS)"
             }
             Self::Kernel { .. }

@@ -6,83 +6,83 @@ use rustix::io::Errno;
 
 use crate::pages::Extent;
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
-use checkpoint_process::sys::uffd::Stopped;
+use checkpoint_process::sys::uffd::FillError;
 
-use super::{ServeError, Server};
+use super::{FaultServer, ServeError};
 
 /// How long the pager retries while the container is out of memory. This gives the OOM killer time to free
 /// some.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const OUT_OF_MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The outcome of an attempt to fill pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FillOutcome {
     /// The pages are present.
-    There,
+    Filled,
     /// A pending userfaultfd event must be read first.
-    Again,
+    Retry,
     /// Some of the pages are no longer registered, or they span several mappings.
-    Apart,
+    MappingChanged,
     /// The process has exited or called `exec`.
-    Gone,
+    ProcessGone,
     /// The container is out of memory.
-    Short,
+    OutOfMemory,
     /// The kernel returned an unexpected error.
-    Broken,
+    Unexpected,
 }
 
-impl Server<'_> {
+impl FaultServer<'_> {
     /// Copies an extent page by page, skipping pages that are no longer registered.
-    pub(super) fn copy_singly(&mut self, at: usize, extent: Extent) -> Result<Verdict, ServeError> {
+    pub(super) fn copy_page_by_page(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         for page in pages(extent.span) {
             match self.copy(at, extent.within(page))? {
-                Verdict::There => {}
-                Verdict::Apart => self.clients[at].space.done(page),
+                FillOutcome::Filled => {}
+                FillOutcome::MappingChanged => self.clients[at].space.mark_done(page),
                 other => return Ok(other),
             }
         }
-        Ok(Verdict::There)
+        Ok(FillOutcome::Filled)
     }
 
     /// Copies an extent from the store into a process, stopping at the first page that the kernel rejects.
-    pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<Verdict, ServeError> {
+    pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         let client = &mut self.clients[at];
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());
         let buffer = &mut self.buffer[..bytes];
         self.store.read(extent.offset, buffer).map_err(ServeError::Store)?;
         let end = extent.span.start + bytes as u64;
         let mut start = extent.span.start;
-        let mut verdict = Verdict::There;
-        while start < end && verdict == Verdict::There {
+        let mut verdict = FillOutcome::Filled;
+        while start < end && verdict == FillOutcome::Filled {
             let from = usize::try_from(start - extent.span.start).unwrap_or_default();
             let (done, result) = match client.uffd.copy(start, &buffer[from..]) {
-                Ok(()) => (end - start, Verdict::There),
+                Ok(()) => (end - start, FillOutcome::Filled),
                 // Partial copy. The next attempt returns the error that stopped it.
-                Err(Stopped { done, .. }) if done > 0 => (done, Verdict::There),
-                Err(Stopped { cause: Errno::EXIST, .. }) => (PAGE_BYTES, Verdict::There),
-                Err(Stopped { cause, .. }) => (0, judge(cause)),
+                Err(FillError { done, .. }) if done > 0 => (done, FillOutcome::Filled),
+                Err(FillError { cause: Errno::EXIST, .. }) => (PAGE_BYTES, FillOutcome::Filled),
+                Err(FillError { cause, .. }) => (0, classify(cause)),
             };
             start += done;
-            self.tally.pages += done / PAGE_BYTES;
+            self.stats.pages += done / PAGE_BYTES;
             verdict = result;
         }
         let filled = Span { start: extent.span.start, end: start };
-        client.space.done(filled);
-        if !client.shares && !filled.is_empty() {
+        client.space.mark_done(filled);
+        if !client.shares_store && !filled.is_empty() {
             let bytes = usize::try_from(filled.bytes()).unwrap_or_default();
-            self.store.give_up(extent.offset, bytes).map_err(ServeError::Store)?;
+            self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
         }
-        self.keep_patience(verdict)?;
+        self.check_out_of_memory(verdict)?;
         Ok(verdict)
     }
 
-    fn keep_patience(&mut self, verdict: Verdict) -> Result<(), ServeError> {
-        if verdict != Verdict::Short {
-            self.short_since = None;
+    fn check_out_of_memory(&mut self, verdict: FillOutcome) -> Result<(), ServeError> {
+        if verdict != FillOutcome::OutOfMemory {
+            self.out_of_memory_since = None;
             return Ok(());
         }
-        let since = *self.short_since.get_or_insert_with(Instant::now);
-        if since.elapsed() > PATIENCE { Err(ServeError::NoMemory) } else { Ok(()) }
+        let since = *self.out_of_memory_since.get_or_insert_with(Instant::now);
+        if since.elapsed() > OUT_OF_MEMORY_TIMEOUT { Err(ServeError::NoMemory) } else { Ok(()) }
     }
 }
 
@@ -92,17 +92,17 @@ fn pages(span: Span) -> impl Iterator<Item = Span> {
 }
 
 /// Classifies an error from `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` (ioctl_userfaultfd(2)).
-pub(super) fn judge(cause: Errno) -> Verdict {
+pub(super) fn classify(cause: Errno) -> FillOutcome {
     match cause {
-        Errno::EXIST => Verdict::There,
-        Errno::AGAIN | Errno::INTR => Verdict::Again,
-        Errno::NOENT => Verdict::Apart,
-        Errno::SRCH => Verdict::Gone,
-        Errno::NOMEM => Verdict::Short,
-        _ => Verdict::Broken,
+        Errno::EXIST => FillOutcome::Filled,
+        Errno::AGAIN | Errno::INTR => FillOutcome::Retry,
+        Errno::NOENT => FillOutcome::MappingChanged,
+        Errno::SRCH => FillOutcome::ProcessGone,
+        Errno::NOMEM => FillOutcome::OutOfMemory,
+        _ => FillOutcome::Unexpected,
     }
 }
 
-pub(super) fn broken(address: u64, errno: Errno) -> ServeError {
+pub(super) fn fill_error(address: u64, errno: Errno) -> ServeError {
     ServeError::Fill { address, cause: errno.into() }
 }

@@ -1,7 +1,7 @@
 //! Profiles CRIU's dump and restore by running one extra migration with verbose logging.
 
-use super::scene::Scene;
-use super::steps::Steps;
+use super::fixture::MigrationFixture;
+use super::steps::StepDurations;
 use crate::report::millis;
 use anyhow::{Context, Result};
 use dray_e2e::cluster::repository;
@@ -10,31 +10,31 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// Number of gaps (intervals between log lines) to print for each log.
-const TOLD: usize = 10;
+const TOP_GAPS: usize = 10;
 
 /// Runs one extra migration and returns a report of where CRIU spent its time.
-pub(crate) fn one_more(scene: &mut Scene<'_>) -> Result<String> {
+pub(crate) fn profile_migration(scene: &mut MigrationFixture<'_>) -> Result<String> {
     let logs = scene.cluster.criu_logs();
     std::fs::create_dir(&logs).with_context(|| logs.display().to_string())?;
-    let cost = scene.move_once()?;
-    let mut steps = Steps::default();
+    let cost = scene.migrate_once()?;
+    let mut steps = StepDurations::default();
     steps.add(&cost.migration);
-    let mut story = format!(
+    let mut report = format!(
         "Extra migration with verbose CRIU logging (slower): downtime {:.1} ms, freeze {:.1} ms\n{}\n",
-        millis(cost.stall_us),
+        millis(cost.downtime_us),
         millis(cost.migration.freeze_us),
-        steps.story()
+        steps.render()
     );
     for name in ["dump.log", "restore.log"] {
-        let kept = keep(&logs, name, &scene.case.name())?;
-        story.push_str(&told(&kept)?);
+        let kept = save_log(&logs, name, &scene.case.name())?;
+        report.push_str(&format_longest_gaps(&kept)?);
     }
     std::fs::remove_dir_all(&logs).with_context(|| logs.display().to_string())?;
-    Ok(story)
+    Ok(report)
 }
 
 /// Copies a CRIU log from the one instance that has it to `target/bench/criu`, where it outlives the cluster.
-fn keep(logs: &Path, name: &str, case: &str) -> Result<PathBuf> {
+fn save_log(logs: &Path, name: &str, case: &str) -> Result<PathBuf> {
     let dir = repository().join("target/bench/criu").join(case);
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     let instances = std::fs::read_dir(logs)?.collect::<std::io::Result<Vec<_>>>()?;
@@ -45,11 +45,11 @@ fn keep(logs: &Path, name: &str, case: &str) -> Result<PathBuf> {
     Ok(kept)
 }
 
-fn told(log: &Path) -> Result<String> {
+fn format_longest_gaps(log: &Path) -> Result<String> {
     let text = String::from_utf8_lossy(&std::fs::read(log)?).into_owned();
     let gaps = gaps(&text);
     let shown = log.canonicalize()?;
-    let mut story = format!("{}: longest of {} gaps between log lines:\n", shown.display(), gaps.len());
-    gaps.iter().take(TOLD).try_for_each(|gap| writeln!(story, "{gap}"))?;
-    Ok(story)
+    let mut report = format!("{}: longest of {} gaps between log lines:\n", shown.display(), gaps.len());
+    gaps.iter().take(TOP_GAPS).try_for_each(|gap| writeln!(report, "{gap}"))?;
+    Ok(report)
 }

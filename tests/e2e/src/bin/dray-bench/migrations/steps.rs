@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 
 /// Step durations in milliseconds, keyed by side and step name, in start order.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Steps {
+pub(crate) struct StepDurations {
     took: BTreeMap<String, Vec<f64>>,
     order: Vec<String>,
 }
 
-impl Steps {
+impl StepDurations {
     pub(crate) fn add(&mut self, migration: &Migration) {
         let mut steps: Vec<_> = migration.steps.iter().collect();
         steps.sort_by(|one, other| one.began_at.cmp(&other.began_at));
@@ -25,13 +25,13 @@ impl Steps {
     }
 
     /// Formats the median duration of each step.
-    pub(crate) fn story(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let line = |name: &String| format!("  {name:<28} {:>9.1} ms\n", self.median(name));
         self.order.iter().map(line).collect()
     }
 
     /// Formats each step's median next to that of another case, with the difference.
-    pub(crate) fn beside(&self, other: &Steps) -> String {
+    pub(crate) fn render_comparison(&self, other: &StepDurations) -> String {
         let line = |name: &String| {
             let (own, others) = (self.median(name), other.median(name));
             format!("  {name:<28} {own:>9.1} ms, {others:>9.1} ms: {:>+9.1} ms\n", own - others)
@@ -48,8 +48,8 @@ impl Steps {
 mod tests {
     use super::*;
 
-    fn steps(took: &[(&str, f64)]) -> Steps {
-        let mut steps = Steps::default();
+    fn steps(took: &[(&str, f64)]) -> StepDurations {
+        let mut steps = StepDurations::default();
         for (name, ms) in took {
             steps.order.push((*name).to_owned());
             steps.took.insert((*name).to_owned(), vec![*ms]);
@@ -58,10 +58,13 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_told_in_their_order_and_beside_others() {
+    fn steps_render_in_order_and_compare() {
         let (large, small) = (steps(&[("b", 20.0), ("a", 1.5)]), steps(&[("a", 1.0), ("b", 5.0)]));
         let words = |story: String| story.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert_eq!(words(large.story()), "b 20.0 ms a 1.5 ms");
-        assert_eq!(words(large.beside(&small)), "b 20.0 ms, 5.0 ms: +15.0 ms a 1.5 ms, 1.0 ms: +0.5 ms");
+        assert_eq!(words(large.render()), "b 20.0 ms a 1.5 ms");
+        assert_eq!(
+            words(large.render_comparison(&small)),
+            "b 20.0 ms, 5.0 ms: +15.0 ms a 1.5 ms, 1.0 ms: +0.5 ms"
+        );
     }
 }

@@ -1,10 +1,10 @@
 //! A common run/remove interface for Dray, podman and Docker. All three reach the registry over the cluster's
 //! underlay. Only Dray's containers get a network, which favors the other two.
 
-use crate::peers::LIMITS;
+use crate::baselines::ULIMIT_FLAGS;
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, program};
-use dray_e2e::registry::{Registry, inside, sh};
+use dray_e2e::cluster::{Cluster, built_binary};
+use dray_e2e::registry::{Registry, in_netns, sh};
 use dray_e2e::wait;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub(super) struct Engine {
 impl Engine {
     pub(super) fn dray(cluster: &Cluster) -> Result<Engine> {
         let command =
-            format!("DRAY_LOCAL_DIR={} {}", cluster.dir().display(), program("clusterctl")?.display());
+            format!("DRAY_LOCAL_DIR={} {}", cluster.dir().display(), built_binary("clusterctl")?.display());
         Engine::new(cluster, cluster.data_dir("node-1")?.join("images"), command, String::new())
     }
 
@@ -41,7 +41,7 @@ impl Engine {
             cluster,
             dir.join("podman"),
             command,
-            format!("--network none --tls-verify=false {}", LIMITS.join(" ")),
+            format!("--network none --tls-verify=false {}", ULIMIT_FLAGS.join(" ")),
         )
     }
 
@@ -60,8 +60,8 @@ impl Engine {
         );
         let mut daemon = Command::new("unshare");
         daemon.args(["--mount", "sh", "-c", &script]).stdout(Stdio::null()).stderr(Stdio::null());
-        engine.daemon = Some(inside(&engine.netns, || Ok(daemon.spawn()?))?);
-        wait::settled("dockerd to respond", ENGINE_TIMEOUT, || engine.call("version"))?;
+        engine.daemon = Some(in_netns(&engine.netns, || Ok(daemon.spawn()?))?);
+        wait::until_ok("dockerd to respond", ENGINE_TIMEOUT, || engine.call("version"))?;
         Ok(engine)
     }
 
@@ -76,8 +76,8 @@ impl Engine {
 
     /// Removes the engine's only image, and waits until its layers are deleted.
     pub(super) fn remove(&self, image: &str) -> Result<()> {
-        wait::settled("the image to be unused", ENGINE_TIMEOUT, || self.call(&format!("image rm {image}")))?;
-        wait::settled("the layers to be removed", ENGINE_TIMEOUT, || {
+        wait::until_ok("the image to be unused", ENGINE_TIMEOUT, || self.call(&format!("image rm {image}")))?;
+        wait::until_ok("the layers to be removed", ENGINE_TIMEOUT, || {
             // These names match the first files of each layer.
             let left = sh(&self.store, "find . -name busybox -o -name 'aa??' | head -1")?;
             ensure!(left.is_empty(), "layer file {left} still exists");
@@ -86,7 +86,7 @@ impl Engine {
     }
 
     fn call(&self, arguments: &str) -> Result<()> {
-        inside(&self.netns, || sh(Path::new("/"), &format!("{} {arguments}", self.command))).map(drop)
+        in_netns(&self.netns, || sh(Path::new("/"), &format!("{} {arguments}", self.command))).map(drop)
     }
 }
 

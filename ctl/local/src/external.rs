@@ -1,0 +1,134 @@
+//! Connects a local cluster to its host: tasks can reach whatever the host can, and their published ports are
+//! available on the host's `localhost`.
+//!
+//! ```text
+//! task --> node --> fabric namespace --> pasta --> host sockets --> host loopback and network
+//! localhost:PORT <-- clusterctl local ports <-- published port of a node
+//! ```
+//!
+//! The host's links, routes and firewall rules aren't modified: pasta (Debian package passt) uses ordinary
+//! sockets there.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::Write as _;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use container_network::wire::SWITCH;
+use container_network::{NetNs, Netlink, VirtualSwitch};
+use ipnet::Ipv4Net;
+use nix::mount::{MsFlags, mount};
+
+use super::layout::{Layout, Role, UNDERLAY_PREFIX};
+use super::namespaces;
+use super::process::{self, Daemon, Process};
+use crate::binaries::Binaries;
+
+/// The directories that hold the process records of pasta and the port forwarder.
+pub(crate) const HELPER_DIRS: [&str; 2] = ["outside", "ports"];
+
+/// The fabric namespace's address, which is the default gateway of all members.
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
+
+/// The address at which pasta forwards the nodes' DNS queries to the host's resolver.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
+
+/// How long to wait for pasta to set up its network interface.
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Connects a cluster to the host's network. Idempotent.
+pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
+    let fabric = namespaces::ensure_netns(&layout.fabric())?;
+    start_pasta(layout, &fabric)?;
+    fabric.run(enable_nat)??;
+    let wire = VirtualSwitch::ensure(&fabric).await?;
+    wire.ensure_address(Ipv4Net::new(GATEWAY, UNDERLAY_PREFIX)?).await?;
+    for member in layout.members() {
+        Netlink::open_in(&NetNs::open(&layout.netns(member))?)?.add_default_route(GATEWAY).await?;
+        if member.role == Role::Node {
+            namespaces::inside(layout, member, || replace_resolvers(layout))?;
+        }
+    }
+    let dir = layout.dir.as_os_str();
+    let arguments = ["local", "--dir"].map(OsStr::new).into_iter().chain([dir, OsStr::new("ports")]);
+    start(layout, HELPER_DIRS[1], &binaries.clusterctl, &arguments.collect::<Vec<_>>())
+}
+
+/// Starts a helper process in the host's namespaces, unless it is already running.
+fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> Result<()> {
+    let dir = layout.dir.join(name);
+    let record = dir.join("process.json");
+    if Process::load(&record).is_some_and(Process::is_alive) {
+        return Ok(());
+    }
+    fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
+    let log = layout.dir.join("logs").join(format!("{name}.log"));
+    process::start(&Daemon { program, arguments, log: &log })?.store(&record)
+}
+
+/// Starts pasta and waits until the fabric namespace has a default route.
+fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
+    let (pin, resolver) = (layout.fabric(), RESOLVER.to_string());
+    let options =
+        ["--foreground", "--quiet", "--runas", "0", "--config-net", "--dns-forward", &resolver, "--netns"];
+    let arguments: Vec<&OsStr> = options.iter().map(OsStr::new).chain([pin.as_os_str()]).collect();
+    start(layout, HELPER_DIRS[0], &find_pasta()?, &arguments)?;
+    let deadline = Instant::now() + LINK_TIMEOUT;
+    while !fabric.run(has_default_route)? {
+        ensure!(
+            Instant::now() < deadline,
+            "timed out waiting for pasta to set up its interface; see logs/{}.log",
+            HELPER_DIRS[0]
+        );
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
+fn find_pasta() -> Result<PathBuf> {
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let found =
+        std::env::split_paths(&search_path).map(|dir| dir.join("pasta")).find(|program| program.exists());
+    found.context("pasta not found in PATH; install the passt package and restart the cluster")
+}
+
+/// Whether the calling thread's network namespace has a default route (proc_pid_net(5)).
+fn has_default_route() -> bool {
+    let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
+    routes.lines().skip(1).any(|route| route.split_whitespace().nth(1) == Some("00000000"))
+}
+
+/// Enables IP forwarding in the calling thread's network namespace, and masquerades traffic that leaves the
+/// underlay.
+fn enable_nat() -> Result<()> {
+    fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("failed to enable IP forwarding")?;
+    let rules = format!(
+        "table ip outside {{ }}\ndelete table ip outside\ntable ip outside {{\n chain leaving {{\n type nat hook postrouting priority \
+         srcnat\n oifname != \"{SWITCH}\" masquerade\n }}\n}}\n"
+    );
+    let mut nft =
+        Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().context("failed to run nft")?;
+    nft.stdin.take().context("stdin of nft is not piped")?.write_all(rules.as_bytes())?;
+    if nft.wait()?.success() {
+        Ok(())
+    } else {
+        bail!("nft rejected the masquerade rule for the cluster's outbound traffic")
+    }
+}
+
+/// Mounts a replacement `resolv.conf` in the calling thread's mount namespace, because the host's resolver
+/// may be on the host's loopback.
+fn replace_resolvers(layout: &Layout) -> Result<()> {
+    let file = layout.dir.join(HELPER_DIRS[0]).join("resolv.conf");
+    fs::write(&file, format!("nameserver {RESOLVER}\n"))
+        .with_context(|| format!("failed to write {}", file.display()))?;
+    let own = Path::new("/etc/resolv.conf");
+    let own = fs::canonicalize(own).unwrap_or_else(|_| own.to_owned());
+    let none = None::<&str>;
+    mount(Some(&file), &own, none, MsFlags::MS_BIND, none)
+        .with_context(|| format!("failed to mount {}", own.display()))
+}

@@ -1,0 +1,91 @@
+//! Selects the objects to describe and the task logs to include in a support bundle, failures first. Does no
+//! I/O.
+
+use crate::object::{DebugPriority, Object};
+use dray_proto::v1::Task;
+
+/// Maximum number of objects described per kind.
+pub(super) const MAX_DESCRIBED_PER_KIND: usize = 100;
+/// Maximum number of tasks whose logs are collected.
+pub(super) const MAX_TASK_LOGS: usize = 200;
+
+/// Returns the objects to describe, and the number omitted because of the limit.
+pub(super) fn objects_to_describe(objects: &[Object]) -> (Vec<&Object>, usize) {
+    // Among equally ranked objects, the newest come first.
+    let ranked = objects.iter().rev().map(|object| (object.debug_priority(), object));
+    take_top(
+        ranked.filter(|(interest, _)| *interest != DebugPriority::Settled).collect(),
+        MAX_DESCRIBED_PER_KIND,
+    )
+}
+
+/// Returns the tasks whose logs to collect, and the number omitted because of the limit. Unscheduled tasks
+/// have no logs.
+pub(super) fn tasks_to_log(tasks: &[Object]) -> (Vec<&Task>, usize) {
+    let placed = tasks.iter().filter_map(|object| match object {
+        Object::Task(task) if !task.node.is_empty() => Some((object.debug_priority(), task)),
+        _ => None,
+    });
+    take_top(placed.collect(), MAX_TASK_LOGS)
+}
+
+fn take_top<T>(mut ranked: Vec<(DebugPriority, T)>, limit: usize) -> (Vec<T>, usize) {
+    ranked.sort_by_key(|(interest, _)| *interest);
+    let left_out = ranked.len().saturating_sub(limit);
+    (ranked.into_iter().take(limit).map(|(_, thing)| thing).collect(), left_out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_proto::v1::{Exit, Migration, MigrationPhase, TaskPhase};
+
+    fn task(id: &str, phase: TaskPhase, code: i32) -> Object {
+        let last_exit = Some(Exit { code, ..Default::default() });
+        Object::Task(Task {
+            id: id.into(),
+            node: "n".into(),
+            phase: phase.into(),
+            last_exit,
+            ..Default::default()
+        })
+    }
+
+    fn names(chosen: &(Vec<&Object>, usize)) -> String {
+        chosen.0.iter().map(|object| object.name()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn failures_rank_first_and_settled_tasks_are_not_described() {
+        let tasks = [
+            task("runs", TaskPhase::Running, 0),
+            task("stopped", TaskPhase::Stopped, 0),
+            task("done", TaskPhase::Exited, 0),
+            task("broken", TaskPhase::Exited, 1),
+            task("waits", TaskPhase::Pending, 0),
+            task("loops", TaskPhase::Backoff, 1),
+        ];
+        assert_eq!(names(&objects_to_describe(&tasks)), "loops broken waits runs");
+        let logs: Vec<&str> = tasks_to_log(&tasks).0.iter().map(|task| task.id.as_str()).collect();
+        assert_eq!(logs, ["broken", "loops", "waits", "runs", "stopped", "done"]);
+    }
+
+    #[test]
+    fn describes_failed_and_active_migrations_newest_first() {
+        let migration = |name: &str, phase: MigrationPhase| {
+            Object::Migration(Migration { name: name.into(), phase: phase.into(), ..Default::default() })
+        };
+        let all = [
+            migration("m-1", MigrationPhase::Aborted),
+            migration("m-2", MigrationPhase::Cleaned),
+            migration("m-3", MigrationPhase::PreCopy),
+            migration("m-4", MigrationPhase::Aborted),
+        ];
+        assert_eq!(names(&objects_to_describe(&all)), "m-4 m-1 m-3");
+        let many: Vec<Object> = (0..MAX_DESCRIBED_PER_KIND + 7)
+            .map(|n| migration(&format!("m-{n}"), MigrationPhase::Aborted))
+            .collect();
+        let (chosen, left_out) = objects_to_describe(&many);
+        assert_eq!((chosen.len(), left_out, chosen[0].name().as_str()), (MAX_DESCRIBED_PER_KIND, 7, "m-106"));
+    }
+}

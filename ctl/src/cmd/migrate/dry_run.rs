@@ -1,0 +1,149 @@
+//! `migrate --dry-run`: reports migration blockers and the estimated cost of a migration.
+
+use super::start::create_group;
+use super::{Args, with_flag_names};
+use crate::client::Client;
+use crate::cmd::request_id;
+use crate::output::migration::format_params;
+use crate::output::text::{bytes, count, manifest_duration, micros};
+use crate::output::{Format, Printer, enum_name, table};
+use crate::render::view::PreflightView;
+use dray_proto::v1::migrations_client::MigrationsClient;
+use dray_proto::v1::preflight_finding::Severity;
+use dray_proto::v1::{
+    CreateMigrationRequest, MigrationEstimate, MigrationParams, PreflightMigrationResponse, TrackingEngine,
+};
+use std::process::ExitCode;
+
+/// Runs the preflight checks for each task and, with `--group`, for the group as a whole.
+pub(super) async fn run(
+    args: &Args,
+    tasks: &[String],
+    target: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let mut responses = Vec::new();
+    for task in tasks {
+        let request = CreateMigrationRequest {
+            task: task.clone(),
+            target: target.to_owned(),
+            request_id: request_id(),
+            validate_only: true,
+            policy: Some(args.params.policy()),
+        };
+        let ask = async |channel| MigrationsClient::new(channel).preflight(request.clone()).await;
+        responses.push((task.as_str(), client.call(ask).await.map_err(with_flag_names)?));
+    }
+    let blocked = responses.iter().any(|(_, answer)| is_blocked(answer));
+    if args.group && !blocked {
+        // Each task can migrate individually, but only the scheduler knows whether they can as a group.
+        create_group(args, tasks, target, client, true).await?;
+    }
+    let views: Vec<_> = responses.iter().map(|(task, answer)| PreflightView::of(task, answer)).collect();
+    match (args.output, views.as_slice()) {
+        (Format::Data(encoding), [view]) => out.data(encoding, view)?,
+        (Format::Data(encoding), views) => out.data(encoding, &views)?,
+        (Format::Table | Format::Wide | Format::Name, _) => {
+            responses.iter().try_for_each(|(task, answer)| show(out, task, answer))?;
+        }
+    }
+    Ok(if blocked { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn is_blocked(response: &PreflightMigrationResponse) -> bool {
+    response.findings.iter().any(|finding| finding.severity() == Severity::Blocker)
+}
+
+fn show(out: &mut Printer, task: &str, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
+    let to = if response.target.is_empty() { String::new() } else { format!(" to {}", response.target) };
+    let could = if is_blocked(response) { "cannot be migrated" } else { "can be migrated" };
+    out.line(format_args!("{task} {could} from {}{to} (dry run)", response.source))?;
+    if let Some(agreed) = &response.params {
+        out.line(format_args!("  {}", format_params(agreed)))?;
+    }
+    let agreed = response.params.unwrap_or_default();
+    for line in response.estimate.iter().flat_map(|estimate| costs(estimate, &agreed)) {
+        out.line(format_args!("  {line}"))?;
+    }
+    let rows = response.findings.iter().map(|finding| {
+        vec![
+            enum_name::severity(finding.severity()).to_owned(),
+            finding.check.clone(),
+            finding.message.clone(),
+        ]
+    });
+    let rows: Vec<_> = rows.collect();
+    if !rows.is_empty() {
+        out.bytes(table::plain(&["SEVERITY", "CHECK", "FINDING"], rows).as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Formats the known parts of a migration's cost estimate, one per line.
+fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> {
+    let mut lines = vec![format!(
+        "{} with {} of memory, {} of files",
+        count(estimate.processes, "process"),
+        bytes(estimate.memory_bytes),
+        bytes(estimate.files_bytes)
+    )];
+    if estimate.bandwidth_bytes_per_s > 0 {
+        let dirty = match estimate.dirty_bytes_per_s {
+            0 => String::new(),
+            rate => format!("; dirty rate {}/s", bytes(rate)),
+        };
+        lines.push(format!("bandwidth: about {}/s{dirty}", bytes(estimate.bandwidth_bytes_per_s)));
+    }
+    if estimate.precopy_us > 0 {
+        lines.push(format!("pre-copy: about {}", micros(estimate.precopy_us)));
+    }
+    if estimate.freeze_us > 0 {
+        lines.push(format_freeze_estimate(estimate, params));
+    }
+    lines
+}
+
+/// Formats the estimated freeze time. The estimate is complete only for stop-and-copy; otherwise it is a
+/// lower bound, because the freeze time also depends on the task's dirty rate.
+fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams) -> String {
+    let (took, budget) = (micros(estimate.freeze_us), manifest_duration(params.downtime_budget_ms));
+    let fits = estimate.freeze_us <= params.downtime_budget_ms.saturating_mul(1000);
+    match (params.engine() == TrackingEngine::None, fits) {
+        (true, true) => format!("freeze time: about {took}, within the {budget} budget"),
+        (true, false) => format!("freeze time: about {took}, exceeds the {budget} budget"),
+        (false, true) => format!(
+            "freeze time: at least {took} of the {budget} budget; the rest depends on the dirty rate, which is \
+             measured during pre-copy"
+        ),
+        (false, false) => format!("freeze time: at least {took}, exceeds the {budget} budget"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(engine: TrackingEngine, freeze_us: u64, expected: &str) {
+        let agreed =
+            MigrationParams { engine: engine.into(), downtime_budget_ms: 100, ..MigrationParams::default() };
+        assert_eq!(
+            format_freeze_estimate(&MigrationEstimate { freeze_us, ..MigrationEstimate::default() }, &agreed),
+            expected
+        );
+    }
+
+    #[test]
+    fn freeze_estimate_is_lower_bound_with_precopy() {
+        check(TrackingEngine::None, 60_000, "freeze time: about 60.0 ms, within the 100ms budget");
+        check(TrackingEngine::None, 900_000, "freeze time: about 900 ms, exceeds the 100ms budget");
+        check(
+            TrackingEngine::WriteProtect,
+            60_000,
+            "freeze time: at least 60.0 ms of the 100ms budget; the rest depends on the dirty rate, which is \
+             measured during pre-copy",
+        );
+        check(TrackingEngine::SoftDirty, 900_000, "freeze time: at least 900 ms, exceeds the 100ms budget");
+    }
+}

@@ -1,0 +1,102 @@
+//! Starts migrations, either as a migration group or individually.
+
+use super::{Args, with_flag_names};
+use crate::client::Client;
+use crate::cmd::request_id;
+use crate::error::CallError;
+use crate::output::Printer;
+use dray_proto::v1::migrations_client::MigrationsClient;
+use dray_proto::v1::{CreateMigrationGroupRequest, CreateMigrationRequest, Migration};
+
+/// The migrations that were started, and the tasks that were rejected.
+#[derive(Default)]
+pub(super) struct StartedMigrations {
+    /// The started migrations, in task order.
+    pub(super) migrations: Vec<Migration>,
+    /// The name of each rejected task, with the reason.
+    pub(super) refused: Vec<(String, String)>,
+}
+
+/// Starts the migrations. Rejections of individual tasks are returned in the result, unless there is only one
+/// task or a group. Other errors are returned only if no migration has started.
+pub(super) async fn start_migrations(
+    args: &Args,
+    tasks: &[String],
+    target: &str,
+    client: &Client,
+) -> anyhow::Result<StartedMigrations> {
+    if args.group {
+        let migrations = create_group(args, tasks, target, client, false).await?;
+        return Ok(StartedMigrations { migrations, refused: Vec::new() });
+    }
+    let mut started = StartedMigrations::default();
+    for (at, task) in tasks.iter().enumerate() {
+        match create(args, task, target, client).await {
+            Ok(migration) => started.migrations.push(migration),
+            Err(error @ CallError::Refused(_)) if tasks.len() > 1 => started.refuse(task, &error),
+            Err(error) if started.migrations.is_empty() => return Err(error.into()),
+            // No scheduler responded, so the remaining requests would time out too.
+            Err(error) => {
+                tasks[at..].iter().for_each(|task| started.refuse(task, &error));
+                break;
+            }
+        }
+    }
+    Ok(started)
+}
+
+impl StartedMigrations {
+    fn refuse(&mut self, task: &str, why: &CallError) {
+        self.refused.push((task.to_owned(), why.to_string()));
+    }
+
+    /// Prints the rejected tasks, and the migrations that started regardless.
+    pub(super) fn warn(&self, out: &mut Printer) {
+        for (task, why) in &self.refused {
+            out.warning(format_args!("cannot migrate {task}: {why}"));
+        }
+        let names: Vec<String> =
+            self.migrations.iter().map(|migration| format!("migration/{}", migration.name)).collect();
+        match (self.refused.is_empty(), names.is_empty()) {
+            (true, _) => {}
+            (false, true) => out.note("no migrations were started"),
+            (false, false) => {
+                let names = names.join(", ");
+                out.note(format_args!(
+                    "these migrations were still started: {names}; use `clusterctl cancel` to cancel them"
+                ));
+            }
+        }
+    }
+}
+
+async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Result<Migration, CallError> {
+    let request = CreateMigrationRequest {
+        task: task.to_owned(),
+        target: target.to_owned(),
+        request_id: request_id(),
+        validate_only: false,
+        policy: Some(args.params.policy()),
+    };
+    let create = async |channel| MigrationsClient::new(channel).create(request.clone()).await;
+    client.call(create).await.map_err(with_flag_names)
+}
+
+/// Starts a migration group atomically: either all migrations start or none does.
+pub(super) async fn create_group(
+    args: &Args,
+    tasks: &[String],
+    target: &str,
+    client: &Client,
+    validate_only: bool,
+) -> Result<Vec<Migration>, CallError> {
+    let request = CreateMigrationGroupRequest {
+        tasks: tasks.to_vec(),
+        target: target.to_owned(),
+        request_id: request_id(),
+        validate_only,
+        policy: Some(args.params.policy()),
+    };
+    let create = async |channel| MigrationsClient::new(channel).create_group(request.clone()).await;
+    Ok(client.call(create).await.map_err(with_flag_names)?.migrations)
+}

@@ -1,0 +1,307 @@
+//! Validates and applies the records of one file transfer round on the target.
+
+use crate::error::{TreeApplyError, failed, invalid_stream};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{AtFlags, FallocateFlags, fallocate, fstat, ftruncate, linkat, unlinkat};
+use rustix::io::{Errno, pwrite};
+
+use crate::FileRoundStats;
+use crate::blocks::BlockChecksums;
+use crate::create::{create, create_node, reopen, set_metadata, set_times};
+use crate::record::{
+    BLOCK_BYTES, Block, End, Entry, EntryKind, Hole, Remove, TreeRecord, path_of, split_checked,
+};
+use crate::root::{TreeRoot, parent};
+use crate::tree::TreeModel;
+
+/// The unit of `st_blocks` (stat(2)).
+const STAT_BLOCK_BYTES: u64 = 512;
+
+/// Applies one round's records to the file system, and mirrors every change in `tree`.
+pub(super) struct RoundApplier<'a> {
+    root: &'a TreeRoot,
+    tree: &'a mut TreeModel,
+    /// The most recently used directory, cached because consecutive entries are usually siblings.
+    parent: Option<(Vec<u8>, OwnedFd)>,
+    open: Option<OpenFile>,
+    /// Directories whose times are set at the end of the round, because changing a child updates them.
+    directories: BTreeMap<Vec<u8>, Entry>,
+    /// Limit on the total disk usage of all files.
+    max_bytes: u64,
+    summary: FileRoundStats,
+}
+
+/// A file whose content is still being received.
+struct OpenFile {
+    fd: OwnedFd,
+    entry: Entry,
+    blocks: BlockChecksums,
+    /// End offset of the last data block or hole received.
+    end: u64,
+    /// Blocks below this index were touched in this round, so their old checksums have been discarded.
+    touched_blocks: u64,
+    /// Bytes written to the file in this round.
+    written_bytes: u64,
+}
+
+impl<'a> RoundApplier<'a> {
+    pub(super) fn new(root: &'a TreeRoot, tree: &'a mut TreeModel, max_bytes: u64) -> Self {
+        let (directories, summary) = (BTreeMap::new(), FileRoundStats::default());
+        Self { root, tree, parent: None, open: None, directories, max_bytes, summary }
+    }
+
+    pub(super) fn summary(self) -> FileRoundStats {
+        self.summary
+    }
+
+    /// Applies one record. Returns the round's final record, which holds the expected digest of the tree,
+    /// once it arrives.
+    pub(super) fn apply_record(&mut self, record: TreeRecord<'_>) -> Result<Option<End>, TreeApplyError> {
+        match record {
+            TreeRecord::Start(_) => return invalid_stream("duplicate start record"),
+            TreeRecord::Remove(remove) => self.remove(&remove)?,
+            TreeRecord::Entry(entry) => self.entry(entry)?,
+            TreeRecord::Block(block) => self.block(&block)?,
+            TreeRecord::Hole(hole) => self.hole(hole)?,
+            TreeRecord::End(end) => {
+                self.finish()?;
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
+    fn remove(&mut self, remove: &Remove) -> Result<(), TreeApplyError> {
+        self.close_file()?;
+        let (_, name) = split_checked(&remove.path)?;
+        let Some((kind, _)) = self.tree.remove(&remove.path) else {
+            return invalid_stream("removal of a path that does not exist");
+        };
+        let directory = kind == EntryKind::Directory;
+        let flags = if directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        let parent = self.parent(&remove.path)?;
+        unlinkat(parent, name, flags).map_err(|cause| failed("remove", &remove.path, cause))?;
+        if directory {
+            self.directories.remove(&remove.path);
+            self.parent = None;
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        self.close_file()?;
+        self.summary.entries += 1;
+        check(&entry)?;
+        if entry.path.is_empty() {
+            return self.root_entry(entry);
+        }
+        split_checked(&entry.path)?;
+        let compatible = self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
+        match (compatible, entry.kind()) {
+            (Some(false), _) => invalid_stream("entry conflicts with an existing one that was not removed"),
+            (_, EntryKind::Unknown) => invalid_stream("unknown entry type"),
+            (Some(true), EntryKind::HardLink) => invalid_stream("hard link path already exists"),
+            (Some(true), EntryKind::File) => self.reopen(entry),
+            (Some(true), _) => self.apply_metadata(entry),
+            (None, _) if !self.tree.has_capacity(&entry.path) => Err(TreeApplyError::TooMany),
+            (None, EntryKind::HardLink) => self.link(&entry),
+            (None, EntryKind::File) => self.create(entry),
+            (None, _) => {
+                let (parent, name) = self.locate(&entry.path)?;
+                create_node(parent, name, &entry)?;
+                self.apply_metadata(entry)
+            }
+        }
+    }
+
+    fn root_entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        if entry.kind() != EntryKind::Directory {
+            return invalid_stream("the root is not a directory");
+        }
+        self.apply_metadata(entry)
+    }
+
+    /// Applies the metadata of an entry that has no content. Directory times are deferred to the end of the
+    /// round.
+    fn apply_metadata(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        let (parent, name) = self.locate(&entry.path)?;
+        set_metadata(parent, name, &entry)?;
+        if entry.kind() == EntryKind::Directory {
+            let times = Entry { attributes: Vec::new(), ..entry.clone() };
+            self.directories.insert(entry.path.clone(), times);
+        } else {
+            set_times(parent, name, &entry)?;
+        }
+        self.tree.put(&entry, BlockChecksums::default());
+        Ok(())
+    }
+
+    fn link(&mut self, entry: &Entry) -> Result<(), TreeApplyError> {
+        let (_, other) = split_checked(&entry.target)?;
+        let Some((id, node)) = self.tree.node(&entry.target) else {
+            return invalid_stream("hard link target does not exist");
+        };
+        if node.kind == EntryKind::Directory {
+            return invalid_stream("hard link to a directory");
+        }
+        let directory = self.root.directory(&path_of(parent(&entry.target)));
+        let directory = directory.map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
+        let (parent, name) = self.locate(&entry.path)?;
+        // Without AT_SYMLINK_FOLLOW, this links to a symlink itself and not to its target.
+        linkat(&directory, other, parent, name, AtFlags::empty())
+            .map_err(|cause| failed("link", &entry.path, cause))?;
+        self.tree.add_link(&entry.path, id);
+        Ok(())
+    }
+
+    fn create(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        let Some(blocks) = BlockChecksums::with_block_size(entry.block_bytes) else {
+            return invalid_stream("invalid block size");
+        };
+        let (parent, name) = self.locate(&entry.path)?;
+        let fd = create(parent, name, &entry)?;
+        self.open(fd, entry, blocks)
+    }
+
+    fn reopen(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
+        let (parent, name) = self.locate(&entry.path)?;
+        let fd = reopen(parent, name, &entry)?;
+        let blocks = self.tree.take_blocks(&entry.path).unwrap_or_default();
+        if blocks.block_size() != entry.block_bytes {
+            return invalid_stream("block size of an existing file changed");
+        }
+        self.open(fd, entry, blocks)
+    }
+
+    fn open(&mut self, fd: OwnedFd, entry: Entry, mut blocks: BlockChecksums) -> Result<(), TreeApplyError> {
+        ftruncate(&fd, entry.size).map_err(|cause| failed("set the size of", &entry.path, cause))?;
+        blocks.truncate(entry.size);
+        self.open = Some(OpenFile { fd, entry, blocks, end: 0, touched_blocks: 0, written_bytes: 0 });
+        Ok(())
+    }
+
+    fn block(&mut self, block: &Block<'_>) -> Result<(), TreeApplyError> {
+        let Some(file) = &mut self.open else {
+            return invalid_stream("file data without a preceding file entry");
+        };
+        if block.data.len() > BLOCK_BYTES {
+            return invalid_stream("data block exceeds the maximum size");
+        }
+        file.advance(block.offset, block.data.len() as u64)?;
+        file.written_bytes += block.data.len() as u64;
+        // Overwritten bytes count twice until the file is closed and its disk usage is measured.
+        if self.tree.stored_bytes().saturating_add(file.written_bytes) > self.max_bytes {
+            return Err(TreeApplyError::TooLarge { max_bytes: self.max_bytes });
+        }
+        file.write(block).map_err(|cause| failed("write", &file.entry.path, cause))?;
+        self.summary.data_bytes += block.data.len() as u64;
+        Ok(())
+    }
+
+    fn hole(&mut self, hole: Hole) -> Result<(), TreeApplyError> {
+        let Some(file) = &mut self.open else {
+            return invalid_stream("file data without a preceding file entry");
+        };
+        file.advance(hole.offset, hole.length)?;
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        // Punch whole blocks, even at the end of the file: the kernel keeps a page that is only partly
+        // punched.
+        let end = file.blocks.range(file.touched_blocks - 1).end;
+        let length = if file.end == file.entry.size { end - hole.offset } else { hole.length };
+        fallocate(&file.fd, flags, hole.offset, length)
+            .map_err(|cause| failed("punch a hole in", &file.entry.path, cause))
+    }
+
+    /// Finishes the file being received, if any: applies its metadata and records its disk usage.
+    fn close_file(&mut self) -> Result<(), TreeApplyError> {
+        let Some(OpenFile { fd, entry, blocks, .. }) = self.open.take() else { return Ok(()) };
+        let (parent, name) = self.locate(&entry.path)?;
+        set_metadata(parent, name, &entry)?;
+        set_times(parent, name, &entry)?;
+        let stat = fstat(&fd).map_err(|cause| failed("stat", &entry.path, cause))?;
+        let id = self.tree.put(&entry, blocks);
+        self.tree.set_stored_bytes(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
+        Ok(())
+    }
+
+    fn finish(&mut self) -> Result<(), TreeApplyError> {
+        self.close_file()?;
+        if self.tree.node(b"").is_none() {
+            return invalid_stream("missing root directory");
+        }
+        for (path, entry) in std::mem::take(&mut self.directories) {
+            let (parent, name) = self.locate(&path)?;
+            set_times(parent, name, &entry)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the open parent directory of `path`, and the last path component.
+    fn locate<'p>(&mut self, path: &'p [u8]) -> Result<(&OwnedFd, &'p OsStr), TreeApplyError> {
+        let name = if path.is_empty() { OsStr::new(".") } else { split_checked(path)?.1 };
+        Ok((self.parent(path)?, name))
+    }
+
+    fn parent(&mut self, path: &[u8]) -> Result<&OwnedFd, TreeApplyError> {
+        let directory = parent(path);
+        if self.parent.as_ref().is_none_or(|(path, _)| path != directory) {
+            let opened = self.root.directory(&path_of(directory));
+            let opened = opened.map_err(|cause| failed("open directory", directory, cause))?;
+            self.parent = Some((directory.to_vec(), opened));
+        }
+        Ok(self.parent.as_ref().map_or(self.root.fd(), |(_, fd)| fd))
+    }
+}
+
+impl OpenFile {
+    /// Validates and advances to the next data block or hole. Discards the old checksums of blocks that it
+    /// touches for the first time in this round.
+    fn advance(&mut self, offset: u64, length: u64) -> Result<(), TreeApplyError> {
+        let end = offset.checked_add(length).filter(|end| *end <= self.entry.size);
+        let Some(end) = end else { return invalid_stream("file data beyond the end of the file") };
+        if offset < self.end || length == 0 {
+            return invalid_stream("file data out of order");
+        }
+        let mentioned = self.blocks.index_of(end - 1) + 1;
+        self.blocks.clear(self.touched_blocks.max(self.blocks.index_of(offset))..mentioned);
+        (self.end, self.touched_blocks) = (end, mentioned);
+        Ok(())
+    }
+
+    fn write(&mut self, block: &Block<'_>) -> Result<(), Errno> {
+        let (mut data, mut at) = (block.data, block.offset);
+        while !data.is_empty() {
+            let written = pwrite(&self.fd, data, at)?;
+            data = &data[written..];
+            at += written as u64;
+        }
+        let (mut data, mut at) = (block.data, block.offset);
+        while !data.is_empty() {
+            let remaining = self.blocks.range(self.blocks.index_of(at)).end - at;
+            let (piece, rest) =
+                data.split_at(data.len().min(usize::try_from(remaining).unwrap_or(usize::MAX)));
+            self.blocks.add(at, piece);
+            data = rest;
+            at += piece.len() as u64;
+        }
+        Ok(())
+    }
+}
+
+/// Validates the fields common to all entry types.
+fn check(entry: &Entry) -> Result<(), TreeApplyError> {
+    let mut names = BTreeSet::new();
+    if !entry.attributes.iter().all(|attribute| names.insert(&attribute.name)) {
+        return invalid_stream("duplicate extended attribute");
+    }
+    if entry.mtime_nanoseconds >= 1_000_000_000 || entry.mode > 0o7777 {
+        return invalid_stream("invalid mode or modification time");
+    }
+    if entry.uid == u32::MAX || entry.gid == u32::MAX {
+        return invalid_stream("invalid UID or GID");
+    }
+    Ok(())
+}

@@ -1,0 +1,115 @@
+//! Inspects a process's controlling terminal and the terminals it has open.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::{fs, io};
+
+use procfs::FromRead;
+use procfs::process::Stat;
+use rustix::fs::{FileType, fstat, major, minor};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::termios::tcgetwinsize;
+
+use checkpoint_process::name::Name;
+use checkpoint_process::sys::terminal::slave_device;
+
+/// Device major number of pseudoterminal slaves. The minor number is the index under `/dev/pts`.
+const SLAVE_MAJOR: u32 = 136;
+
+/// The terminal-related state of a process.
+#[derive(Debug, Clone)]
+pub struct ProcessTerminals {
+    /// Host PID.
+    pub(super) pid: i32,
+    pub(super) name: Name,
+    pub(super) is_leader: bool,
+    /// Process group ID in the container's PID namespace.
+    pub(super) group: i32,
+    /// Index of the controlling terminal under `/dev/pts`.
+    pub(super) terminal: Option<u32>,
+    pub(super) is_in_foreground: bool,
+    pub(super) open: Vec<TerminalFd>,
+}
+
+/// An open descriptor of a pseudoterminal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TerminalFd {
+    pub(super) device: TerminalDevice,
+    /// Index under `/dev/pts`. `None` for a `/dev/tty` descriptor whose terminal has been hung up.
+    pub(super) number: Option<u32>,
+    /// Window size. `None` if the terminal has been hung up.
+    pub(super) size: Option<[u16; 4]>,
+}
+
+/// The device through which a terminal was opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TerminalDevice {
+    Master,
+    Slave,
+    /// `/dev/tty`, an alias for the controlling terminal of the process that opens it.
+    Alias,
+}
+
+impl ProcessTerminals {
+    /// Reads the terminal state of process `pid` and of the listed descriptors.
+    pub fn read(pid: i32, descriptors: &[i32]) -> io::Result<Self> {
+        let stat =
+            Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice()).map_err(io::Error::other)?;
+        // The process name may contain arbitrary bytes.
+        let status = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
+        let inside = |field| {
+            let numbers = status.lines().find_map(|line| line.strip_prefix(field));
+            numbers
+                .and_then(|all| all.split_whitespace().last()?.parse().ok())
+                .ok_or(io::ErrorKind::InvalidData)
+        };
+        Ok(Self {
+            pid,
+            name: Name { pid: inside("NSpid:")?, command: stat.comm },
+            is_leader: stat.session == pid,
+            group: inside("NSpgid:")?,
+            terminal: number(stat.tty_nr.cast_unsigned().into()),
+            is_in_foreground: stat.pgrp == stat.tpgid,
+            open: descriptors.iter().filter_map(|fd| TerminalFd::of(&fetch(pid, *fd).ok()?)).collect(),
+        })
+    }
+}
+
+impl TerminalFd {
+    /// Inspects a descriptor, or returns `None` if it is not a pseudoterminal. Never issues ioctls on other
+    /// devices.
+    pub(super) fn of(fd: &OwnedFd) -> Option<Self> {
+        let stat = fstat(fd).ok().filter(|stat| FileType::from_raw_mode(stat.st_mode).is_char_device())?;
+        let device = match (major(stat.st_rdev), minor(stat.st_rdev)) {
+            (5, 0) => TerminalDevice::Alias,
+            (5, 2) => TerminalDevice::Master,
+            (SLAVE_MAJOR, _) => TerminalDevice::Slave,
+            _ => return None,
+        };
+        let size =
+            tcgetwinsize(fd).ok().map(|size| [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]);
+        Some(Self { device, number: number(slave_device(fd.as_fd()).unwrap_or(stat.st_rdev)), size })
+    }
+}
+
+/// Returns whether a descriptor with this `/proc/PID/fd` link target may be a terminal.
+pub fn is_terminal(link: &str) -> bool {
+    link == "/dev/tty" || link.starts_with("/dev/pts/")
+}
+
+/// Lists the descriptors of a process that may be terminals.
+pub(super) fn descriptors(pid: i32) -> io::Result<Vec<i32>> {
+    let all = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let terminals =
+        all.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| is_terminal(&to.to_string_lossy())));
+    Ok(terminals.filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
+}
+
+fn fetch(pid: i32, fd: i32) -> Result<OwnedFd, Errno> {
+    let process = pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
+    pidfd_getfd(process, fd, PidfdGetfdFlags::empty())
+}
+
+fn number(slave: u64) -> Option<u32> {
+    (major(slave) == SLAVE_MAJOR).then(|| minor(slave))
+}

@@ -1,0 +1,292 @@
+//! Evaluates the facts collected about a container and returns its migration blockers. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use super::diag::UnixSocket;
+use super::facts::{ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts};
+use super::report::{Blocker, ProcessCondition, UnsupportedObject};
+use crate::spec::GHOST_FILE_BYTES_MAX;
+use checkpoint_fixups::locks;
+pub(super) use conditions::QUEUED_SIGNALS_MAX;
+
+mod conditions;
+
+/// Highest pseudoterminal index that CRIU supports.
+const TERMINAL_NUMBER_MAX: u64 = 1000;
+/// The pathname that `/proc` shows for all memfd_secret(2) memory.
+const SECRET_MEMORY: &str = "/secretmem (deleted)";
+
+/// Returns a container's migration blockers. `provided` lists the mount points that a restore will provide.
+pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec<Blocker> {
+    // A chrooted init doesn't show the container's mounts, so every file would appear to be outside the
+    // container.
+    if facts.root != Path::new("/") {
+        let condition = ProcessCondition::ChangedRoot(facts.root.clone());
+        return vec![Blocker::Process { process: facts.init.name.clone(), condition }];
+    }
+    let mut blockers = mounts(&facts.mounts, provided);
+    let members: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
+    let inside: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
+    let open: BTreeSet<u64> = sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
+    for one in &facts.processes {
+        blockers.extend(process(one, &facts.init, &members));
+        blockers.extend(conditions::conditions(one, facts));
+        blockers.extend(one.descriptors.iter().filter_map(|fd| descriptor(one, fd, &inside)));
+        blockers.extend(one.mappings.iter().filter_map(|mapping| mapped(one, mapping)));
+    }
+    blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)));
+    blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| not_accepted(of, fd, facts)));
+    blockers.extend(locked(facts, &members));
+    blockers.extend(over_limit(facts));
+    blockers
+}
+
+/// Returns a blocker if the restored container would exceed its memory limit. Mapped files don't count,
+/// because the kernel reclaims their pages first.
+fn over_limit(facts: &ContainerFacts) -> Option<Blocker> {
+    let limit = facts.limit_bytes?;
+    let of = |process: &ProcessFacts| process.memory.own_bytes + process.memory.shared_bytes;
+    let needed = facts.processes.iter().map(of).sum::<u64>();
+    (needed > limit).then_some(Blocker::OverLimit { needed, limit })
+}
+
+/// File system types that CRIU remounts by itself.
+const CRIU_FILESYSTEMS: [&str; 7] = ["proc", "sysfs", "devpts", "mqueue", "tmpfs", "cgroup", "cgroup2"];
+
+fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
+    let is_provided = |mount: &&Mount| mount.point == Path::new("/") || provided.contains(&mount.point);
+    // CRIU can recreate all other mounts of a file system from the one that is provided.
+    let devices: BTreeSet<&str> =
+        mounted.iter().filter(is_provided).map(|mount| mount.device.as_str()).collect();
+    let foreign = |mount: &&Mount| {
+        !devices.contains(mount.device.as_str()) && !CRIU_FILESYSTEMS.contains(&mount.kind.as_str())
+    };
+    let blocker = |mount: &Mount| Blocker::Mount { path: mount.point.clone(), kind: mount.kind.clone() };
+    mounted.iter().filter(foreign).map(blocker).collect()
+}
+
+fn process(process: &ProcessFacts, init: &ProcessFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
+    let name = || process.name.clone();
+    let mut blockers = Vec::new();
+    if process.tracer != 0 && !members.contains(&process.tracer) {
+        blockers.push(Blocker::Traced { process: name(), by: process.tracer });
+    }
+    // The init process's parent is always outside the container.
+    let born_inside = process.pid == init.pid || members.contains(&process.parent);
+    if !born_inside || process.session == 0 {
+        blockers.push(Blocker::Entered { process: name() });
+    }
+    // An exiting process has already lost its namespaces and doesn't block a migration.
+    if !process.namespaces.contains_key("net") {
+        return blockers;
+    }
+    let other = |kind: &&String| process.namespaces.get(*kind) != init.namespaces.get(*kind);
+    let own = init.namespaces.keys().filter(other);
+    blockers.extend(own.map(|kind| Blocker::Namespace { process: name(), kind: kind.clone() }));
+    blockers
+}
+
+fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -> Option<Blocker> {
+    let name = || process.name.clone();
+    if let Some(object) = unsupported(fd) {
+        return Some(Blocker::Descriptor { process: name(), fd: fd.fd, object });
+    }
+    // A memfd is on a kernel-internal mount.
+    if !fd.link.starts_with('/') || fd.link.starts_with("/memfd:") {
+        return None;
+    }
+    if !inside.contains(&fd.mount) {
+        return Some(Blocker::OutsideFile { process: name(), fd: fd.fd, path: PathBuf::from(&fd.link) });
+    }
+    if fd.is_replaced {
+        return Some(Blocker::Replaced {
+            process: name(),
+            path: fd.link.trim_end_matches(" (deleted)").into(),
+        });
+    }
+    deleted(process, &fd.link, fd.deleted_bytes)
+}
+
+/// Types of anonymous inodes that CRIU can restore.
+const SUPPORTED_ANON_INODES: [&str; 7] =
+    ["eventfd", "eventpoll", "inotify", "signalfd", "timerfd", "fanotify", "pidfd"];
+
+/// Returns the object behind a descriptor if CRIU can't checkpoint it.
+fn unsupported(fd: &Descriptor) -> Option<UnsupportedObject> {
+    if fd.is_semaphore {
+        return Some(UnsupportedObject::Semaphore);
+    }
+    if fd.link.starts_with("pipe:") && fd.flags & libc::O_DIRECT != 0 {
+        return Some(UnsupportedObject::PacketPipe);
+    }
+    if fd.is_unread_netlink {
+        return Some(UnsupportedObject::UnreadNetlink);
+    }
+    if fd.is_message_queue {
+        return Some(UnsupportedObject::MessageQueue { name: fd.link.clone() });
+    }
+    if fd.link == SECRET_MEMORY {
+        return Some(UnsupportedObject::SecretMemory);
+    }
+    if let Some(number) = fd.terminal.filter(|number| *number > TERMINAL_NUMBER_MAX) {
+        return Some(UnsupportedObject::Terminal { number });
+    }
+    if let Some(kind) = kernel_object(&fd.link) {
+        return (!SUPPORTED_ANON_INODES.contains(&kind))
+            .then(|| UnsupportedObject::Kernel { kind: kind.to_owned() });
+    }
+    match (fd.socket, fd.device) {
+        // An MPTCP socket also uses an upper layer protocol, but the MPTCP message is more helpful.
+        (Some(SocketFacts { family, kind, protocol, .. }), _)
+            if !is_supported_socket(family, kind, protocol) =>
+        {
+            Some(UnsupportedObject::Socket { family, kind, protocol })
+        }
+        (Some(SocketFacts { has_ulp: true, .. }), _) => Some(UnsupportedObject::TcpUlp),
+        (None, Some(device)) if !is_supported_device(device) => {
+            Some(UnsupportedObject::Device { path: fd.link.clone() })
+        }
+        (Some(_) | None, _) => None,
+    }
+}
+
+/// Returns the type of an anonymous inode, such as `io_uring` for `anon_inode:[io_uring]`.
+fn kernel_object(link: &str) -> Option<&str> {
+    Some(link.strip_prefix("anon_inode:")?.trim_matches(['[', ']']))
+}
+
+/// Returns whether CRIU can checkpoint a socket of this family, type and protocol.
+fn is_supported_socket(family: i32, kind: i32, protocol: i32) -> bool {
+    match family {
+        libc::AF_UNIX | libc::AF_NETLINK | libc::AF_PACKET => true,
+        libc::AF_INET | libc::AF_INET6 => {
+            kind == libc::SOCK_RAW
+                || [libc::IPPROTO_TCP, libc::IPPROTO_UDP, libc::IPPROTO_UDPLITE].contains(&protocol)
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether CRIU can reopen a device: true for memory devices, terminals and TUN/TAP (see the kernel's
+/// devices.txt).
+fn is_supported_device(device: Device) -> bool {
+    let Device { block, major, minor } = device;
+    let terminal = match major {
+        // Minor numbers below 64 are virtual consoles; the rest are serial ports.
+        4 => minor < 64,
+        5 | 136..=143 => true,
+        _ => false,
+    };
+    !block && (major == 1 || terminal || (major, minor) == (10, 200))
+}
+
+fn deleted(process: &ProcessFacts, link: &str, bytes: Option<u64>) -> Option<Blocker> {
+    let limit_bytes = u64::from(GHOST_FILE_BYTES_MAX);
+    let path = PathBuf::from(link.strip_suffix(" (deleted)").unwrap_or(link));
+    let bytes = bytes.filter(|bytes| *bytes > limit_bytes)?;
+    Some(Blocker::Deleted { process: process.name.clone(), path, bytes, limit_bytes })
+}
+
+/// Pathname prefixes of shared memory, which the kernel shows as deleted files.
+const SHARED_MEMORY: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "/[aio]"];
+
+fn is_shared_memory(link: &str) -> bool {
+    SHARED_MEMORY.iter().any(|name| link.starts_with(name))
+}
+
+/// Returns the total size of the deleted files that are still open or mapped (CRIU's ghost files), counting
+/// each file once.
+pub(super) fn ghost_bytes(processes: &[ProcessFacts]) -> u64 {
+    let open = processes.iter().flat_map(|process| &process.descriptors);
+    let mapped = processes.iter().flat_map(|process| &process.mappings);
+    let files = open.map(|fd| (&fd.link, fd.deleted_bytes)).chain(mapped.map(|m| (&m.link, m.deleted_bytes)));
+    let ghosts = files.filter(|(link, _)| !is_shared_memory(link));
+    ghosts.filter_map(|(link, bytes)| Some((link, bytes?))).collect::<BTreeMap<_, _>>().into_values().sum()
+}
+
+fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
+    let refused = |object| Some(Blocker::Mapped { process: process.name.clone(), object });
+    if is_shared_memory(&mapping.link) {
+        return None;
+    }
+    if let Some(kind) = kernel_object(&mapping.link) {
+        return refused(UnsupportedObject::Kernel { kind: kind.to_owned() });
+    }
+    if mapping.link == SECRET_MEMORY {
+        return refused(UnsupportedObject::SecretMemory);
+    }
+    // CRIU supports the mapped ring buffer of a packet socket.
+    let is_ring = |fd: &Descriptor| {
+        fd.link == mapping.link && fd.socket.is_some_and(|socket| socket.family == libc::AF_PACKET)
+    };
+    if mapping.link.starts_with("socket:") && !process.descriptors.iter().any(is_ring) {
+        return refused(UnsupportedObject::TcpSocket);
+    }
+    match mapping.device {
+        Some(device) if device.major != 1 => {
+            refused(UnsupportedObject::Device { path: mapping.link.clone() })
+        }
+        Some(_) => None,
+        // The file is already reported through its descriptor.
+        None if process.descriptors.iter().any(|fd| fd.link == mapping.link) => None,
+        None => deleted(process, &mapping.link, mapping.deleted_bytes),
+    }
+}
+
+/// Returns all socket descriptors, each with its process.
+fn sockets(processes: &[ProcessFacts]) -> impl Iterator<Item = (&ProcessFacts, &Descriptor)> {
+    let all = processes.iter().flat_map(|process| process.descriptors.iter().map(move |fd| (process, fd)));
+    all.filter(|(_, fd)| fd.socket.is_some())
+}
+
+/// Returns a blocker if the peer of a Unix socket is outside the container. `open` holds the inodes of all
+/// sockets that the container's processes have open.
+fn outside_peer(
+    process: &ProcessFacts,
+    fd: &Descriptor,
+    facts: &ContainerFacts,
+    open: &BTreeSet<u64>,
+) -> Option<Blocker> {
+    let socket = facts.unix.get(&fd.file.1)?;
+    let peer = socket.peer.filter(|peer| !open.contains(peer))?;
+    // Peer 0 means not accepted yet. If the listener is in the container, both ends are inside.
+    let is_listener =
+        |(inode, other): (&u64, &UnixSocket)| open.contains(inode) && other.waiting.contains(&fd.file.1);
+    if peer == 0 && facts.unix.iter().any(is_listener) {
+        return None;
+    }
+    let address = socket.name.clone().or_else(|| facts.unix.get(&peer)?.name.clone());
+    Some(Blocker::OutsidePeer { process: process.name.clone(), fd: fd.fd, address })
+}
+
+fn not_accepted(process: &ProcessFacts, fd: &Descriptor, facts: &ContainerFacts) -> Option<Blocker> {
+    let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.file.1)?;
+    let (address, connections) = (waiting.address, waiting.connections);
+    Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
+}
+
+/// Returns a blocker for each file that is open in the container and locked by a process outside it.
+///
+/// A lock can belong to the container even if the kernel reports another PID as its holder: a flock(2) lock
+/// belongs to the open file description, which children keep after the locking process exits.
+fn locked(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
+    let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let own: BTreeSet<&locks::LockEntry> = fds.flat_map(|fd| &fd.locks).collect();
+    let is_foreign =
+        |lock: &&locks::LockEntry| lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock);
+    let foreign = facts.locks.iter().filter(is_foreign);
+    let opener = |file| {
+        let all = facts.processes.iter().flat_map(|one| one.descriptors.iter().map(move |fd| (one, fd)));
+        all.clone().find(|(_, fd)| fd.file == file)
+    };
+    let blocker = |(process, fd): (&ProcessFacts, &Descriptor), by| Blocker::Locked {
+        process: process.name.clone(),
+        path: PathBuf::from(&fd.link),
+        by,
+    };
+    foreign.filter_map(|lock| Some(blocker(opener(lock.file)?, lock.holder))).collect()
+}
+
+#[cfg(test)]
+mod tests;

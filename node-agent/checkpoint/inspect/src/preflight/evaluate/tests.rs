@@ -1,0 +1,258 @@
+use std::collections::BTreeMap;
+
+use super::super::diag::AcceptQueue;
+use super::super::facts::MemoryUsage;
+use super::super::report::Name;
+use super::*;
+
+fn sample(pid: i32) -> ProcessFacts {
+    ProcessFacts {
+        pid,
+        name: Name { pid: pid - 100, command: "prog".into() },
+        parent: 101,
+        session: 1,
+        tracer: 0,
+        has_many_signals: false,
+        open_files_max: None,
+        bits32: false,
+        memory: MemoryUsage::default(),
+        huge_bytes: 0,
+        namespaces: BTreeMap::from([("net".into(), 1), ("user".into(), 2)]),
+        descriptors: Vec::new(),
+        mappings: Vec::new(),
+    }
+}
+
+fn open(link: &str) -> Descriptor {
+    Descriptor { fd: 3, link: link.into(), mount: 7, file: (1, 1), ..Descriptor::default() }
+}
+
+/// Builds a container with one mount, an init process, and process 5 holding `descriptors`.
+fn container(descriptors: Vec<Descriptor>) -> ContainerFacts {
+    let root = Mount { id: 7, point: "/".into(), kind: "overlay".into(), device: "0:40".into() };
+    ContainerFacts {
+        init: sample(101),
+        root: "/".into(),
+        sharing: BTreeSet::new(),
+        half_open: BTreeSet::new(),
+        closed_peer_inodes: BTreeSet::new(),
+        processes: vec![sample(101), ProcessFacts { descriptors, ..sample(105) }],
+        mounts: vec![root],
+        unix: BTreeMap::new(),
+        waiting: Vec::new(),
+        locks: Vec::new(),
+        limit_bytes: None,
+    }
+}
+
+#[track_caller]
+fn check(facts: &ContainerFacts, expected: &[&str]) {
+    let found: Vec<String> = find_blockers(facts, &[]).iter().map(ToString::to_string).collect();
+    assert_eq!(found.len(), expected.len(), "{found:?}");
+    assert!(
+        found.iter().zip(expected).all(|(found, expected)| found.contains(expected)),
+        "{found:?}, expected {expected:?}"
+    );
+}
+
+#[track_caller]
+fn check_descriptor(fd: Descriptor, expected: Option<&str>) {
+    check(&container(vec![fd]), expected.as_slice());
+}
+
+#[test]
+fn unsupported_descriptors_block() {
+    for carried in ["/etc/hosts", "pipe:[1]", "anon_inode:[eventpoll]", "anon_inode:inotify"] {
+        check_descriptor(open(carried), None);
+    }
+    for (refused, says) in [
+        ("anon_inode:[io_uring]", "process 5 (prog) uses a kernel object of type io_uring (fd 3): disable"),
+        ("anon_inode:[perf_event]", "type perf_event"),
+        ("anon_inode:bpf-prog", "type bpf-prog"),
+        ("/secretmem (deleted)", "uses secret memory"),
+        ("anon_inode:[userfaultfd]", "type userfaultfd"),
+    ] {
+        check_descriptor(open(refused), Some(says));
+    }
+    let semaphore = Descriptor { is_semaphore: true, ..open("anon_inode:[eventfd]") };
+    check_descriptor(
+        semaphore,
+        Some("process 5 (prog) uses an eventfd created with EFD_SEMAPHORE (fd 3): have"),
+    );
+    let elsewhere = |link| Descriptor { mount: 3, ..open(link) };
+    check_descriptor(elsewhere("/dev/pts/4"), Some("/dev/pts/4 open (fd 3), which is outside"));
+    check_descriptor(elsewhere("/memfd:jit (deleted)"), None);
+}
+
+#[test]
+fn unsupported_devices_block() {
+    for (link, major, minor, says) in [
+        ("/dev/null", 1, 3, None),
+        ("/dev/pts/0", 136, 0, None),
+        ("/dev/tty", 5, 0, None),
+        ("/dev/net/tun", 10, 200, None),
+        ("/dev/kvm", 10, 232, Some("the device /dev/kvm")),
+        ("/dev/ttyS0", 4, 64, Some("the device /dev/ttyS0")),
+    ] {
+        let device = Some(Device { block: false, major, minor });
+        check_descriptor(Descriptor { device, ..open(link) }, says);
+    }
+    let device = Some(Device { block: true, major: 8, minor: 0 });
+    check_descriptor(Descriptor { device, ..open("/dev/sda") }, Some("the device /dev/sda"));
+}
+
+#[test]
+fn ghost_files_are_counted_once() {
+    let gone = |link, bytes| Descriptor { deleted_bytes: Some(bytes), ..open(link) };
+    let all = vec![open("/etc/hosts"), gone("/tmp/a (deleted)", 5), gone("/memfd:jit (deleted)", 70)];
+    let ContainerFacts { mut processes, .. } = container(all);
+    let mapping = Mapping { link: "/tmp/a (deleted)".into(), deleted_bytes: Some(5), device: None };
+    processes[0].mappings.push(mapping);
+    processes[0].descriptors.push(gone("/tmp/b (deleted)", 300));
+    assert_eq!(ghost_bytes(&processes), 305);
+}
+
+#[test]
+fn oversized_deleted_files_block() {
+    let gone = |bytes| Descriptor { deleted_bytes: Some(bytes), ..open("/tmp/big (deleted)") };
+    check_descriptor(gone(256 << 20), None);
+    check_descriptor(
+        gone((256 << 20) + 1),
+        Some("the deleted file /tmp/big of 268435457 bytes, which exceeds"),
+    );
+    let mapping = |link: &str, deleted_bytes| Mapping { link: link.into(), deleted_bytes, device: None };
+    let mut facts = container(vec![gone(300 << 20)]);
+    facts.processes[1].mappings = vec![
+        mapping("/tmp/big (deleted)", Some(300 << 20)),
+        mapping("/tmp/other (deleted)", Some(301 << 20)),
+        mapping("/dev/zero (deleted)", Some(302 << 20)),
+        mapping("anon_inode:[io_uring]", None),
+    ];
+    check(&facts, &["/tmp/big of", "/tmp/other of", "type io_uring mapped"]);
+}
+
+#[test]
+fn unsupported_socket_types_block() {
+    let socket = |family, kind, protocol, says| {
+        let socket = Some(SocketFacts { family, kind, protocol, has_ulp: false });
+        check_descriptor(Descriptor { socket, ..open("socket:[1]") }, says);
+    };
+    socket(libc::AF_INET6, libc::SOCK_STREAM, libc::IPPROTO_TCP, None);
+    socket(libc::AF_INET, libc::SOCK_RAW, libc::IPPROTO_ICMP, None);
+    socket(libc::AF_UNIX, libc::SOCK_STREAM, 0, None);
+    socket(libc::AF_INET, libc::SOCK_DGRAM, libc::IPPROTO_ICMP, Some("a socket of"));
+    socket(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP, Some("GODEBUG=multipathtcp=0"));
+    socket(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_SCTP, Some("a socket of"));
+    socket(libc::AF_VSOCK, libc::SOCK_STREAM, 0, Some("a socket of"));
+    let (family, kind, protocol) = (libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_TCP);
+    let layered = Some(SocketFacts { family, kind, protocol, has_ulp: true });
+    check_descriptor(Descriptor { socket: layered, ..open("socket:[1]") }, Some("kTLS"));
+}
+
+fn unix_socket(fd: i32, inode: u64) -> Descriptor {
+    let socket =
+        Some(SocketFacts { family: libc::AF_UNIX, kind: libc::SOCK_STREAM, protocol: 0, has_ulp: false });
+    Descriptor { fd, file: (9, inode), socket, ..open("socket:[..]") }
+}
+
+#[test]
+fn external_unix_peers_block() {
+    let to = |peer| UnixSocket { peer: Some(peer), ..UnixSocket::default() };
+    let named = UnixSocket { name: Some("/run/outside.sock".into()), ..UnixSocket::default() };
+    let listener = UnixSocket { waiting: vec![50], ..UnixSocket::default() };
+    let inside = [(3, 30), (4, 40), (5, 50), (6, 55), (7, 60), (8, 65)];
+    let mut facts = container(inside.iter().map(|(fd, inode)| unix_socket(*fd, *inode)).collect());
+    // A socket pair, a client queued at a listener in the container, a socket with a named external peer, and
+    // a client queued at an external listener.
+    let all =
+        [(30, to(40)), (40, to(30)), (50, to(0)), (55, listener), (60, to(70)), (70, named), (65, to(0))];
+    facts.unix = BTreeMap::from(all);
+    check(
+        &facts,
+        &["(fd 7, /run/outside.sock) whose peer is outside", "(fd 8, unnamed) whose peer is outside"],
+    );
+}
+
+#[test]
+fn unaccepted_connections_block() {
+    let socket = Some(SocketFacts {
+        family: libc::AF_INET,
+        kind: libc::SOCK_STREAM,
+        protocol: libc::IPPROTO_TCP,
+        has_ulp: false,
+    });
+    let mut facts = container(vec![Descriptor { file: (9, 33), socket, ..open("socket:[33]") }]);
+    let address = ([0, 0, 0, 0], 80).into();
+    facts.waiting = vec![
+        AcceptQueue { address, connections: 4, inode: 33 },
+        // This listener's process has already exited.
+        AcceptQueue { address, connections: 1, inode: 34 },
+    ];
+    check(&facts, &["process 5 (prog) is not accepting 4 pending connections on 0.0.0.0:80"]);
+}
+
+#[test]
+fn external_file_locks_block() {
+    let lock = |holder, inode| {
+        let line = format!("1: FLOCK  ADVISORY  WRITE {holder} 08:00:{inode} 0 EOF");
+        locks::LockEntry::parse(&line).expect("a lock")
+    };
+    // Process 4002 has exited, and the container's process inherited its lock.
+    let inherited = lock(4002, 80);
+    let file = inherited.file;
+    let mut facts = container(vec![Descriptor { file, locks: vec![inherited], ..open("/data/db.lock") }]);
+    facts.locks = vec![lock(105, 80), lock(4000, 81), lock(4001, 80), inherited];
+    check(&facts, &["has /data/db.lock open, which is locked by host process 4001"]);
+}
+
+#[test]
+fn traced_exec_and_namespaced_processes_block() {
+    let with = |process: ProcessFacts| ContainerFacts {
+        processes: vec![sample(101), process],
+        ..container(Vec::new())
+    };
+    check(&with(sample(105)), &[]);
+    check(&with(ProcessFacts { tracer: 55, ..sample(105) }), &["traced by host process 55"]);
+    check(&with(ProcessFacts { parent: 9, ..sample(105) }), &["from outside"]);
+    check(&with(ProcessFacts { session: 0, ..sample(105) }), &["from outside"]);
+    check(&with(ProcessFacts { parent: 9, ..sample(101) }), &[]);
+    let namespaces = BTreeMap::from([("net".into(), 3), ("user".into(), 2)]);
+    check(&with(ProcessFacts { namespaces, ..sample(105) }), &["its own net namespace"]);
+}
+
+#[test]
+fn restored_memory_must_fit_limit() {
+    let with = |own_bytes, limit_bytes| {
+        let memory = MemoryUsage { own_bytes, file_bytes: 500, shared_bytes: 10, anon_shared_bytes: 10 };
+        let both = [101, 105].map(|pid| ProcessFacts { memory, ..sample(pid) });
+        ContainerFacts { processes: both.into(), limit_bytes, ..container(Vec::new()) }
+    };
+    check(&with(90, None), &[]);
+    check(&with(90, Some(200)), &[]);
+    check(
+        &with(91, Some(200)),
+        &[
+            "the restored container would use 202 bytes of memory, exceeding its limit of 200 bytes, because pages shared",
+        ],
+    );
+}
+
+#[test]
+fn unprovided_mounts_block() {
+    let mount = |id, point: &str, kind: &str, device: &str| Mount {
+        id,
+        point: point.into(),
+        kind: kind.into(),
+        device: device.into(),
+    };
+    let mounted = [
+        mount(1, "/", "overlay", "0:40"),
+        mount(2, "/proc", "proc", "0:41"),
+        mount(3, "/data", "ext4", "8:1"),
+        mount(4, "/data/again", "ext4", "8:1"),
+        mount(5, "/mnt", "nfs4", "0:50"),
+    ];
+    let found = mounts(&mounted, &[PathBuf::from("/data")]);
+    assert_eq!(found, [Blocker::Mount { path: "/mnt".into(), kind: "nfs4".into() }]);
+    assert_eq!(mounts(&mounted, &[]).len(), 3);
+}

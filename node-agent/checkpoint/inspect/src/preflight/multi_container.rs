@@ -1,0 +1,83 @@
+//! Additional preflight checks for multi-container tasks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
+
+use super::report::{Blocker, PreflightReport};
+use super::{PreflightError, diag};
+use checkpoint_process::freezer::{Freezer, FreezerError};
+
+impl PreflightReport {
+    /// Merges the report for one container into the report for its task.
+    pub fn add(&mut self, container: &str, other: PreflightReport) {
+        let named =
+            |blocker| Blocker::InContainer { container: container.to_owned(), blocker: Box::new(blocker) };
+        self.blockers.extend(other.blockers.into_iter().map(named));
+        self.processes += other.processes;
+        self.resident_bytes += other.resident_bytes;
+        self.shared_bytes += other.shared_bytes;
+        self.huge_bytes += other.huge_bytes;
+        self.ghost_bytes += other.ghost_bytes;
+        self.defer_accept_ports.extend(other.defer_accept_ports);
+        self.bits32 = self.bits32.take().or(other.bits32);
+    }
+}
+
+/// Finds a pipe or deleted file that is open in two containers. CRIU can't detect this, because each CRIU
+/// process sees only one container.
+///
+/// # Errors
+/// Fails if a container's processes can't be listed.
+pub fn find_shared_open_file<'a>(
+    containers: impl Iterator<Item = &'a Freezer>,
+) -> Result<Option<Blocker>, FreezerError> {
+    let mut openers = BTreeMap::new();
+    for (number, freezer) in containers.enumerate() {
+        for (inode, path) in freezer.pids()?.into_iter().flat_map(copied_by_criu) {
+            if *openers.entry(inode).or_insert(number) != number {
+                return Ok(Some(Blocker::OpenTwice { path }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether a Unix socket connects two of the containers, which all share the network namespace of
+/// `init`. Such a connection may be short-lived.
+///
+/// # Errors
+/// Fails if the processes or sockets can't be listed.
+pub fn have_unix_connection<'a>(
+    init: i32,
+    containers: impl Iterator<Item = &'a Freezer>,
+) -> Result<bool, PreflightError> {
+    let mut owners = BTreeMap::new();
+    for (number, freezer) in containers.enumerate() {
+        let files =
+            freezer.pids()?.into_iter().flat_map(descriptors).filter_map(|fd| fs::metadata(fd.path()).ok());
+        owners.extend(files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)));
+    }
+    let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
+    let mut pairs = sockets.iter().flat_map(|(inode, socket)| {
+        socket.peer.iter().chain(&socket.waiting).map(move |other| (inode, other))
+    });
+    Ok(pairs
+        .any(|(one, other)| owners.get(one).zip(owners.get(other)).is_some_and(|(one, other)| one != other)))
+}
+
+fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
+}
+
+/// Returns the device, inode and path of each open file whose contents CRIU stores in its images: pipes and
+/// deleted files.
+fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
+    descriptors(pid).filter_map(|fd| {
+        let is_copied =
+            |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
+        let file = fs::metadata(fd.path()).ok().filter(is_copied)?;
+        Some(((file.dev(), file.ino()), fs::read_link(fd.path()).ok()?))
+    })
+}

@@ -1,0 +1,150 @@
+//! The CRIU image directory: the allowlist of its files, and reading and rewriting images.
+
+use checkpoint_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::{AddedRestriction, ImageValidationError, require};
+
+/// Allowlist of the image types that a container dump produces. Excludes types that make CRIU run binaries or
+/// reconfigure the kernel (links, routes, firewall rules, tmpfs archives, binfmt_misc, AppArmor, BPF maps),
+/// and legacy formats in which credentials and files would bypass validation.
+const ALLOWED_IMAGE_KINDS: &str = "
+    inventory pstree core ids mm pagemap pagemap-shmem pages fs seccomp cgroup
+    userns pidns timens utsns mountpoints ipcns-var ipcns-shm ipcns-msg ipcns-sem
+    files fdinfo filelocks remap-fpath ghost-file memfd pipes-data fifo-data sk-queues tcp-stream tty-info tty-data
+";
+
+/// Files that Dray adds to the image directory. CRIU ignores them.
+const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
+
+/// A CRIU image directory that contains only allowed image types.
+pub(super) struct ImageDir<'a> {
+    dir: &'a Path,
+    /// The names of the images, without `.img`.
+    names: BTreeSet<String>,
+    added_restrictions: BTreeSet<AddedRestriction>,
+}
+
+/// The contents of one CRIU image file.
+pub(super) struct Image {
+    name: String,
+    bytes: Vec<u8>,
+}
+
+impl<'a> ImageDir<'a> {
+    pub(super) fn open(dir: &'a Path) -> Result<Self, ImageValidationError> {
+        let kinds: BTreeSet<&str> = ALLOWED_IMAGE_KINDS.split_ascii_whitespace().collect();
+        let mut names = BTreeSet::new();
+        for entry in fs::read_dir(dir).map_err(failed(dir))? {
+            let entry = entry.map_err(failed(dir))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            require!(entry.file_type().map_err(failed(dir))?.is_file(), "{name:?} is not a regular file");
+            let image = name.strip_suffix(".img").filter(|image| kinds.contains(kind(image)));
+            require!(image.is_some() || OWN_FILES.contains(&&*name), "unsupported CRIU image type {name:?}");
+            names.extend(image.map(str::to_owned));
+        }
+        Ok(Self { dir, names, added_restrictions: BTreeSet::new() })
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
+    /// Reads a required image.
+    pub(super) fn read(&self, name: &str) -> Result<Image, ImageValidationError> {
+        let image = self.read_prefix(name, IMAGE_BYTES_MAX)?;
+        require!((image.bytes.len() as u64) < IMAGE_BYTES_MAX, "{name}.img is too large");
+        Ok(image)
+    }
+
+    /// Reads at most `most_bytes` from the start of a required image.
+    pub(super) fn read_prefix(&self, name: &str, max_bytes: u64) -> Result<Image, ImageValidationError> {
+        require!(self.has(name), "{name}.img is missing");
+        let path = self.dir.join(format!("{name}.img"));
+        // Large enough to read most images with one syscall.
+        let mut bytes = Vec::with_capacity(16 << 10);
+        File::open(&path)
+            .and_then(|file| file.take(max_bytes).read_to_end(&mut bytes))
+            .map_err(failed(&path))?;
+        Ok(Image { name: name.to_owned(), bytes })
+    }
+
+    /// Fills `into` from a required image, starting at `offset`.
+    pub(super) fn read_at(
+        &self,
+        name: &str,
+        offset: u64,
+        into: &mut [u8],
+    ) -> Result<(), ImageValidationError> {
+        let path = self.dir.join(format!("{name}.img"));
+        File::open(&path).and_then(|file| file.read_exact_at(into, offset)).map_err(failed(&path))
+    }
+
+    /// Rewrites an image with new entries and records the restrictions that this adds.
+    pub(super) fn rewrite(
+        &mut self,
+        image: &Image,
+        entries: &[RawMessage<'_>],
+        reasons: impl IntoIterator<Item = AddedRestriction>,
+    ) -> Result<(), ImageValidationError> {
+        self.added_restrictions.extend(reasons);
+        let path = self.dir.join(format!("{}.img", image.name));
+        fs::write(&path, [image.split().0, &wire::encode_body(entries)].concat()).map_err(failed(&path))
+    }
+
+    /// Strips the cgroup image and returns the restrictions that validation added. The shim creates the
+    /// cgroups and has CRIU ignore them, but CRIU would still write the image's cgroup properties, as root,
+    /// to files that the image names.
+    pub(super) fn finish(mut self) -> Result<BTreeSet<AddedRestriction>, ImageValidationError> {
+        if self.has("cgroup") {
+            let image = self.read("cgroup")?;
+            self.rewrite(&image, &[only_set_ids(&image.first()?)?], [])?;
+        }
+        Ok(self.added_restrictions)
+    }
+}
+
+impl Image {
+    pub(super) fn entries(&self) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
+        wire::entries(self.split().1)
+    }
+
+    /// Returns the image's first entry. For most images, it is the only one that CRIU reads.
+    pub(super) fn first(&self) -> Result<RawMessage<'_>, MalformedMessage> {
+        self.entries().next().ok_or(MalformedMessage::Corrupt)?
+    }
+
+    /// Splits the image into its magic numbers, which CRIU checks, and its body.
+    fn split(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at_checked(if self.name == "inventory" { 4 } else { 8 }).unwrap_or_default()
+    }
+}
+
+/// Strips a `cgroup.proto` entry down to the cgroup set IDs, which threads refer to.
+fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, MalformedMessage> {
+    const SETS: u32 = 1;
+    const SET_NUMBER: u32 = 1;
+    let (mut sets, mut emptied) = (Vec::new(), RawMessage::default());
+    for set in cgroups.messages(SETS) {
+        let mut empty = RawMessage::default();
+        empty.set_numbers(SET_NUMBER, [set?.number(SET_NUMBER)?]);
+        sets.push(empty.encode());
+    }
+    emptied.set_bytes(SETS, sets);
+    Ok(emptied)
+}
+
+/// Returns an image's type: its name without the numeric suffix.
+fn kind(name: &str) -> &str {
+    let numbered =
+        name.rsplit_once('-').filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));
+    numbered.map_or(name, |(kind, _)| kind)
+}
+
+pub(super) fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> ImageValidationError {
+    move |cause| ImageValidationError::Io { path: path.to_owned(), cause: cause.into() }
+}

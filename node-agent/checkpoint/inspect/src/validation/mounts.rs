@@ -1,0 +1,215 @@
+//! Validates that the CRIU images contain only the mounts that this node gives the container, at the right
+//! mount points and with the required flags. Field numbers come from CRIU's `mnt.proto`.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags, fstatvfs, open};
+
+use super::images::{ImageDir, failed};
+use super::paths::{MountContent, MountEntry, MountTree};
+use super::{AddedRestriction, ImageValidationError, KernelMount, RestoreSecurityContext, require};
+use crate::manifest::mount_key;
+use crate::spec::RestoreSpec;
+use checkpoint_criu::wire::{MalformedMessage, RawMessage};
+
+const KIND: u32 = 1;
+const ID: u32 = 2;
+const DEVICE: u32 = 3;
+const PARENT: u32 = 4;
+const FLAGS: u32 = 5;
+const ROOT: u32 = 6;
+const POINT: u32 = 7;
+const SUPERBLOCK_FLAGS: u32 = 17;
+const KEY: u32 = 18;
+/// Mount fields that must be zero: propagation, plugins, the legacy external key, and the deleted-source
+/// flag.
+const ZERO_FIELDS: [u32; 6] = [10, 11, 12, 13, 15, 16];
+
+/// CRIU's type codes for the kernel filesystems of which it may mount a fresh instance.
+const KERNEL_KINDS: [(&str, u32); 4] = [("proc", 1), ("sysfs", 2), ("devpts", 6), ("mqueue", 14)];
+/// CRIU's type code for tmpfs.
+const TMPFS: u32 = 5;
+/// CRIU's type codes for binfmt_misc and autofs, whose restore does more than mount them.
+const FORBIDDEN_KINDS: [u32; 2] = [4, 18];
+
+/// Read-only, nosuid, nodev and noexec. These bits are the same in `MS_*`, `ST_*` and `MOUNT_ATTR_*`.
+const RESTRICTIONS: u64 = 0xf;
+/// Allowed mount flags. CRIU passes the flags to mount(2), where others could turn the call into a bind or
+/// move mount.
+const ALLOWED_FLAGS: u64 = RESTRICTIONS
+    | libc::MS_NOATIME
+    | libc::MS_NODIRATIME
+    | libc::MS_RELATIME
+    | libc::MS_STRICTATIME
+    | libc::MS_LAZYTIME
+    | libc::MS_SYNCHRONOUS
+    | libc::MS_DIRSYNC
+    | libc::MS_MANDLOCK
+    | libc::MS_NOSYMFOLLOW;
+
+/// Mount entries keyed by mount point. Parents sort before their submounts.
+type MountTable<'a> = BTreeMap<PathBuf, RawMessage<'a>>;
+
+/// Validates the mounts, adds missing masked and read-only paths, and returns the container's mount tree.
+pub(super) fn validate(
+    images: &mut ImageDir<'_>,
+    spec: &RestoreSpec,
+    security: &RestoreSecurityContext,
+    namespace: u32,
+) -> Result<MountTree, ImageValidationError> {
+    let image = images.read(&format!("mountpoints-{namespace}"))?;
+    let mut table = MountTable::new();
+    for entry in image.entries() {
+        let entry = entry?;
+        let point = entry.path(POINT)?.to_owned();
+        let is_known = source(spec, &point).is_some()
+            || security.kernel_mounts.contains_key(&point)
+            || security.read_only_paths.contains(&point);
+        require!(is_known, "the mount at {point:?} is not configured for the container on this node");
+        require!(table.insert(point.clone(), entry).is_none(), "duplicate mount at {point:?}");
+    }
+    let covered = add_protective_mounts(&mut table, spec, security)?;
+    let mut tree = MountTree::default();
+    for (point, entry) in &table {
+        let content = check_mount(&table, spec, security, point)?;
+        tree.mount(
+            MountEntry { id: entry.number(ID)?, point: point.clone(), content },
+            entry.number(PARENT)?,
+        )?;
+    }
+    if !covered.is_empty() {
+        images.rewrite(&image, &table.into_values().collect::<Vec<_>>(), covered)?;
+    }
+    Ok(tree)
+}
+
+/// Adds the missing mounts for masked and read-only paths.
+fn add_protective_mounts(
+    table: &mut MountTable<'_>,
+    spec: &RestoreSpec,
+    security: &RestoreSecurityContext,
+) -> Result<Vec<AddedRestriction>, ImageValidationError> {
+    let mut added = Vec::new();
+    for point in security.read_only_paths.union(&security.masked_paths) {
+        if table.contains_key(point) {
+            continue;
+        }
+        let (parent, within) = parent(table, point)?;
+        let mut cover = parent.clone();
+        let mut flags = parent.long(FLAGS)? | libc::MS_RDONLY;
+        cover.set_bytes(ROOT, [within.as_os_str().as_encoded_bytes()]);
+        if let Some(source) = source(spec, point) {
+            flags = open_source(source)?.1;
+            cover.set_bytes(KEY, [mount_key(point)]);
+            cover.set_bytes(ROOT, ["/"]);
+            cover.set_numbers(KIND, [TMPFS]);
+            cover.set_numbers(DEVICE, unused_number(table, DEVICE));
+        }
+        cover.set_numbers(FLAGS, u32::try_from(flags));
+        cover.set_numbers(ID, unused_number(table, ID));
+        cover.set_numbers(PARENT, [parent.number(ID)?]);
+        cover.set_bytes(POINT, [point.as_os_str().as_encoded_bytes()]);
+        table.insert(point.clone(), cover);
+        added.push(AddedRestriction::MaskedOrReadOnly(point.clone()));
+    }
+    Ok(added)
+}
+
+/// Returns a number that no mount uses in `field` or as its parent ID.
+fn unused_number(table: &MountTable<'_>, field: u32) -> Option<u32> {
+    (1..u32::MAX).find(|number| {
+        table.values().all(|entry| ![entry.number(field), entry.number(PARENT)].contains(&Ok(*number)))
+    })
+}
+
+fn check_mount(
+    table: &MountTable<'_>,
+    spec: &RestoreSpec,
+    security: &RestoreSecurityContext,
+    point: &Path,
+) -> Result<MountContent, ImageValidationError> {
+    let entry = &table[point];
+    let flags = entry.long(FLAGS)? & !libc::MS_PRIVATE;
+    let is_plain = (flags | entry.long(SUPERBLOCK_FLAGS)?) & !ALLOWED_FLAGS == 0
+        && entry.has(SUPERBLOCK_FLAGS)
+        && ZERO_FIELDS.iter().all(|field| entry.number(*field) == Ok(0))
+        && !FORBIDDEN_KINDS.contains(&entry.number(KIND)?);
+    require!(is_plain, "the mount at {point:?} has options that are not allowed in containers");
+    let (is_ours, content, restrictions) = match (source(spec, point), security.kernel_mounts.get(point)) {
+        (Some(source), _) if point == "/" => {
+            let (root, restrictions) = open_source(source)?;
+            let read_only = if security.read_only_root { libc::MS_RDONLY } else { 0 };
+            (!entry.has(KEY), MountContent::Files(root), restrictions | read_only)
+        }
+        (Some(source), _) => {
+            let (root, restrictions) = open_source(source)?;
+            (entry.bytes(KEY) == Ok(mount_key(point).as_bytes()), MountContent::Files(root), restrictions)
+        }
+        (None, Some(wanted)) => {
+            (is_fresh_instance(table, point, wanted)?, MountContent::Kernel, wanted.attributes)
+        }
+        (None, None) => (is_bound_to_itself(table, point)?, MountContent::Kernel, libc::MS_RDONLY),
+    };
+    require!(is_ours, "the mount at {point:?} does not match the one configured on this node");
+    require!(
+        restrictions & RESTRICTIONS & !flags == 0,
+        "the mount at {point:?} lacks a required flag (ro, nosuid, nodev or noexec)"
+    );
+    Ok(content)
+}
+
+/// Returns whether CRIU will mount a fresh instance of the `wanted` filesystem. If a mount elsewhere has the
+/// same device, CRIU bind-mounts that instead.
+fn is_fresh_instance(
+    table: &MountTable<'_>,
+    point: &Path,
+    wanted: &KernelMount,
+) -> Result<bool, MalformedMessage> {
+    let entry = &table[point];
+    let device = entry.number(DEVICE)?;
+    let mut same_device =
+        table.iter().filter(|(_, other)| other.number(DEVICE).ok().is_none_or(|other| other == device));
+    Ok(KERNEL_KINDS.contains(&(&wanted.kind, entry.number(KIND)?))
+        && entry.bytes(ROOT)? == b"/"
+        && same_device.all(|(at, other)| at.starts_with(point) && !other.has(KEY)))
+}
+
+/// Returns whether the mount at `point` is a bind mount of that same path in its parent mount.
+fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, MalformedMessage> {
+    let (entry, (parent, within)) = (&table[point], parent(table, point)?);
+    let kind = parent.number(KIND)?;
+    Ok(!entry.has(KEY)
+        && !parent.has(KEY)
+        && parent.path(POINT)? != "/"
+        && (entry.number(KIND)?, entry.number(DEVICE)?) == (kind, parent.number(DEVICE)?)
+        && entry.path(ROOT)? == within)
+}
+
+/// Returns the nearest ancestor mount of `point`, and the path of `point` within that mount's filesystem.
+fn parent<'t, 'a>(
+    table: &'t MountTable<'a>,
+    point: &Path,
+) -> Result<(&'t RawMessage<'a>, PathBuf), MalformedMessage> {
+    let found =
+        point.ancestors().skip(1).find_map(|above| table.get(above).zip(point.strip_prefix(above).ok()));
+    let (parent, rest) = found.ok_or(MalformedMessage::Field(POINT))?;
+    Ok((parent, parent.path(ROOT)?.join(rest)))
+}
+
+/// Returns the host source path for a mount point in the container.
+fn source<'s>(spec: &'s RestoreSpec, point: &Path) -> Option<&'s Path> {
+    if point == "/" {
+        return Some(&spec.root);
+    }
+    let is_there = |path: &Path| path.as_os_str() == point.as_os_str();
+    spec.mounts.iter().find(|mount| is_there(&mount.path)).map(|mount| mount.source.as_path())
+}
+
+/// Opens a mount source on the host and returns it with its ro, nosuid, nodev and noexec flags.
+fn open_source(source: &Path) -> Result<(OwnedFd, u64), ImageValidationError> {
+    let root = open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(failed(source))?;
+    let flags = fstatvfs(&root).map_err(failed(source))?.f_flag.bits();
+    Ok((root, flags & RESTRICTIONS))
+}

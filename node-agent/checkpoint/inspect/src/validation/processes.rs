@@ -1,0 +1,146 @@
+//! Validates the UIDs, GIDs, capabilities and rlimits of every thread in the CRIU images. Field numbers come
+//! from CRIU's `pstree.proto`, `core.proto` and `creds.proto`.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use super::images::ImageDir;
+use super::{ImageValidationError, RestoreSecurityContext, require};
+use checkpoint_criu::wire::RawMessage;
+
+const TREE_PID: u32 = 1;
+const TREE_PARENT: u32 = 2;
+const TREE_THREADS: u32 = 5;
+
+const CORE_TASK: u32 = 3;
+const CORE_THREAD: u32 = 5;
+
+const TASK_STATE: u32 = 1;
+const TASK_LIMITS: u32 = 8;
+/// Legacy per-process fields for the seccomp mode and filter. CRIU prefers them over the per-thread fields.
+const TASK_OLD_SECCOMP: [u32; 2] = [11, 12];
+const LIMITS_EACH: u32 = 1;
+const LIMIT_HARD: u32 = 2;
+
+const THREAD_CREDENTIALS: u32 = 10;
+const THREAD_SECCOMP_MODE: u32 = 11;
+const THREAD_SECCOMP_FILTER: u32 = 12;
+
+const CREDENTIALS_IDS: RangeInclusive<u32> = 1..=8;
+const CREDENTIALS_GROUPS: u32 = 14;
+const CREDENTIALS_NO_NEW_PRIVILEGES: u32 = 18;
+/// Field numbers of the inheritable, permitted, effective, bounding and ambient capability sets, each a list
+/// of 32-bit words.
+const CREDENTIALS_CAPABILITIES: [u32; 5] = [9, 10, 11, 12, 19];
+
+/// CRIU's task state for a zombie process.
+const ZOMBIE: u32 = 2;
+
+/// The bit of `CAP_NET_RAW`.
+pub(super) const NET_RAW: u32 = 1 << 13;
+
+/// A process in the CRIU images.
+pub(super) struct DumpedProcess {
+    pub(super) pid: u32,
+    /// The process's threads, main thread first. Empty for a zombie.
+    pub(super) threads: Vec<DumpedThread>,
+}
+
+/// The seccomp state of a thread in the CRIU images.
+#[derive(Clone, Copy)]
+pub(super) struct DumpedThread {
+    pub(super) seccomp_mode: u32,
+    /// Index of the thread's oldest filter in the seccomp image's filter list.
+    pub(super) first_filter: u32,
+}
+
+/// Validates and returns all processes in the images. The first is the ancestor of all others.
+pub(super) fn validate(
+    images: &mut ImageDir<'_>,
+    security: &RestoreSecurityContext,
+) -> Result<Vec<DumpedProcess>, ImageValidationError> {
+    let (mut processes, mut seen) = (Vec::new(), BTreeSet::new());
+    for entry in images.read("pstree")?.entries() {
+        let entry = entry?;
+        let (pid, numbers) = (entry.number(TREE_PID)?, entry.numbers(TREE_THREADS)?);
+        let mut threads = Vec::from_iter(validate_thread(images, security, pid, pid)?);
+        // A zombie's thread list contains no meaningful TID.
+        let numbers = if threads.is_empty() { vec![pid] } else { numbers };
+        let is_in_tree = (entry.number(TREE_PARENT)? == 0) == processes.is_empty()
+            && numbers.first() == Some(&pid)
+            && numbers.iter().all(|number| seen.insert(*number));
+        require!(is_in_tree, "process {pid} has an invalid parent or thread list in the process tree");
+        for number in &numbers[1..] {
+            threads.extend(validate_thread(images, security, pid, *number)?);
+        }
+        processes.push(DumpedProcess { pid, threads });
+    }
+    Ok(processes)
+}
+
+/// Validates one thread. Returns `None` for a zombie, which never runs any code.
+fn validate_thread(
+    images: &mut ImageDir<'_>,
+    security: &RestoreSecurityContext,
+    pid: u32,
+    tid: u32,
+) -> Result<Option<DumpedThread>, ImageValidationError> {
+    let image = images.read(&format!("core-{tid}"))?;
+    let core = image.first()?;
+    if tid == pid {
+        let task = core.message(CORE_TASK)?;
+        if task.number(TASK_STATE)? == ZOMBIE {
+            return Ok(None);
+        }
+        check_task(&task, security, pid)?;
+    }
+    let thread = core.message(CORE_THREAD)?;
+    let (seccomp_mode, first_filter) =
+        (thread.number(THREAD_SECCOMP_MODE)?, thread.number(THREAD_SECCOMP_FILTER)?);
+    check_credentials(&thread.message(THREAD_CREDENTIALS)?, security, pid)?;
+    Ok(Some(DumpedThread { seccomp_mode, first_filter }))
+}
+
+fn check_task(
+    task: &RawMessage<'_>,
+    security: &RestoreSecurityContext,
+    pid: u32,
+) -> Result<(), ImageValidationError> {
+    let is_old = TASK_OLD_SECCOMP.iter().any(|field| task.has(*field));
+    require!(!is_old, "process {pid} has a seccomp filter in an unsupported legacy format");
+    // CRIU raises its own `RLIMIT_NOFILE`, and its children inherit that limit.
+    let limits = task.message(TASK_LIMITS)?;
+    let limit = limits.messages(LIMITS_EACH).nth(libc::RLIMIT_NOFILE as usize);
+    let (most, granted) = (limit.map_or(Ok(u64::MAX), |limit| limit?.long(LIMIT_HARD))?, security.open_files);
+    require!(
+        most <= granted,
+        "open file limit {most} of process {pid} exceeds the container's limit of {granted}"
+    );
+    Ok(())
+}
+
+fn check_credentials(
+    credentials: &RawMessage<'_>,
+    security: &RestoreSecurityContext,
+    pid: u32,
+) -> Result<(), ImageValidationError> {
+    for field in CREDENTIALS_IDS.chain([CREDENTIALS_GROUPS]) {
+        for id in credentials.numbers(field)? {
+            let is_mapped = security.ids.iter().any(|[first, _, count]| id >= *first && id - first < *count);
+            require!(is_mapped, "process {pid} has UID or GID {id}, which is not mapped in the container");
+        }
+    }
+    for set in CREDENTIALS_CAPABILITIES {
+        // Like CRIU, ignore all but the first two words.
+        let bits = credentials.numbers(set)?.iter().rev().fold(0, |high, low| high << 32 | u64::from(*low));
+        let more = bits & !security.capabilities;
+        require!(
+            more == 0,
+            "process {pid} has capability {}, which is not allowed for the container",
+            more.trailing_zeros()
+        );
+    }
+    let has_flag = credentials.number(CREDENTIALS_NO_NEW_PRIVILEGES)? == 1;
+    require!(has_flag || !security.no_new_privileges, "process {pid} lacks the required no_new_privs flag");
+    Ok(())
+}

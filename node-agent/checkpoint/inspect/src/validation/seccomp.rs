@@ -1,0 +1,142 @@
+//! Ensures that every restored thread gets this node's seccomp filters.
+//!
+//! The kernel runs all of a thread's filters and applies the strictest result, so additional filters are
+//! harmless, whether they come from another node, the application or an attacker. If one of this node's
+//! filters is missing, it is inserted as the oldest. When two filters return an errno, the kernel uses the
+//! newer filter's, so syscalls that were already denied fail as before.
+//!
+//! CRIU's `seccomp.proto` is a single list of all filters. Each entry points to the filter installed after
+//! it.
+
+use super::images::ImageDir;
+use super::processes::DumpedProcess;
+use super::{AddedRestriction, ImageValidationError, require};
+use checkpoint_criu::wire::{MalformedMessage, RawMessage};
+
+const FILTERS: u32 = 1;
+const FILTER_PROGRAM: u32 = 1;
+const FILTER_NEXT: u32 = 2;
+const FILTER_FLAGS: u32 = 3;
+
+/// `SECCOMP_FILTER_FLAG_TSYNC`: the filter is installed in all threads of the process.
+const FLAG_TSYNC: u32 = 1;
+/// `SECCOMP_FILTER_FLAG_LOG`: the kernel logs the syscalls that the filter does not allow.
+const FLAG_LOG: u32 = 2;
+
+pub(super) fn ensure_filters(
+    images: &mut ImageDir<'_>,
+    required: &[Vec<u8>],
+    processes: &[DumpedProcess],
+) -> Result<(), ImageValidationError> {
+    if required.is_empty() {
+        return Ok(());
+    }
+    let image = images.read("seccomp")?;
+    let list = image.first()?;
+    let filters = list.messages(FILTERS).collect::<Result<Vec<_>, _>>()?;
+    let mut chains = FilterChains { is_unused: vec![true; filters.len()], filters, required };
+    processes.iter().try_for_each(|process| chains.ensure_process(process))?;
+    if chains.filters.len() == chains.is_unused.len() {
+        return Ok(());
+    }
+    let mut list = RawMessage::default();
+    list.set_bytes(FILTERS, chains.filters.iter().map(RawMessage::encode));
+    images.rewrite(&image, &[list], [AddedRestriction::SeccompFilter])
+}
+
+/// The seccomp filter chains of all threads in the images.
+struct FilterChains<'a> {
+    filters: Vec<RawMessage<'a>>,
+    /// For each filter in the image, whether no thread has referenced it yet. CRIU never shares an entry
+    /// between threads.
+    is_unused: Vec<bool>,
+    required: &'a [Vec<u8>],
+}
+
+impl FilterChains<'_> {
+    /// Ensures that all threads of a process get this node's filters. Either the main thread installs its
+    /// filters with TSYNC, or each thread installs its own. With a mix of both, the kernel installs nothing
+    /// for the main thread, and CRIU mistakes the return value for success.
+    fn ensure_process(
+        &mut self,
+        DumpedProcess { pid, threads }: &DumpedProcess,
+    ) -> Result<(), ImageValidationError> {
+        let Some((main, others)) = threads.split_first() else { return Ok(()) };
+        let first = self.filters.get(main.first_filter as usize).ok_or(MalformedMessage::Corrupt)?;
+        let is_for_all = first.number(FILTER_FLAGS)? & FLAG_TSYNC != 0
+            && others.iter().all(|thread| thread.seccomp_mode == libc::SECCOMP_MODE_DISABLED);
+        let (installing, flags) = if is_for_all { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
+        for thread in installing {
+            require!(
+                thread.seccomp_mode == libc::SECCOMP_MODE_FILTER,
+                "a thread of process {pid} has no seccomp filter"
+            );
+            self.add_missing(thread.first_filter as usize, flags)?;
+        }
+        Ok(())
+    }
+
+    /// Adds any of this node's filters that are missing from the chain starting at index `first`.
+    fn add_missing(&mut self, first: usize, flags: u32) -> Result<(), ImageValidationError> {
+        let mut missing: Vec<_> = self.required.iter().collect();
+        let mut next = Some(first);
+        while let Some(at) = next {
+            require!(
+                self.is_unused.get_mut(at).is_some_and(std::mem::take),
+                "a seccomp filter chain refers to a missing or already used filter"
+            );
+            let filter = &self.filters[at];
+            require!(filter.number(FILTER_FLAGS)? & !FLAG_LOG == flags, "a seccomp filter has invalid flags");
+            let program = filter.bytes(FILTER_PROGRAM)?;
+            missing.retain(|ours| *ours != program);
+            next = filter.has(FILTER_NEXT).then_some(filter.number(FILTER_NEXT)? as usize);
+        }
+        for program in missing {
+            // The new filter takes the oldest filter's index, so the thread's own image needs no change.
+            let mut filter = RawMessage::default();
+            filter.set_bytes(FILTER_PROGRAM, [program.as_slice()]);
+            filter.set_numbers(
+                FILTER_NEXT,
+                [u32::try_from(self.filters.len()).map_err(|_| MalformedMessage::Corrupt)?],
+            );
+            filter.set_numbers(FILTER_FLAGS, [flags]);
+            let oldest = std::mem::replace(&mut self.filters[first], filter);
+            self.filters.push(oldest);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::processes::DumpedThread;
+    use super::*;
+
+    /// Returns whether a process passes validation. Each thread has either no filter or the required filter
+    /// with the given flags.
+    fn is_accepted(threads: &[Option<u32>]) -> bool {
+        let filter = |flags: &Option<u32>| {
+            let mut filter = RawMessage::default();
+            filter.set_bytes(FILTER_PROGRAM, ["ours"]);
+            filter.set_numbers(FILTER_FLAGS, *flags);
+            filter
+        };
+        let thread = |(flags, first_filter): (&Option<u32>, u32)| DumpedThread {
+            seccomp_mode: flags.map_or(0, |_| 2),
+            first_filter,
+        };
+        let (filters, is_unused) = (threads.iter().map(filter).collect(), vec![true; threads.len()]);
+        let process = DumpedProcess { pid: 1, threads: threads.iter().zip(0..).map(thread).collect() };
+        FilterChains { filters, is_unused, required: &["ours".into()] }.ensure_process(&process).is_ok()
+    }
+
+    #[test]
+    fn every_thread_must_get_a_filter() {
+        assert!(is_accepted(&[Some(FLAG_TSYNC), None, None]));
+        assert!(is_accepted(&[Some(0), Some(FLAG_LOG)]));
+        assert!(!is_accepted(&[Some(0), None]));
+        assert!(!is_accepted(&[None, Some(FLAG_TSYNC)]));
+        assert!(!is_accepted(&[Some(FLAG_TSYNC), Some(0)]));
+        assert!(!is_accepted(&[Some(0), Some(FLAG_TSYNC)]));
+    }
+}

@@ -1,0 +1,127 @@
+//! Validates the vDSO of each process (vdso(7)), which an application can overwrite like any other memory.
+//!
+//! If the dumped vDSO differs from this kernel's, CRIU writes a jump instruction at the address of each of
+//! its symbols. A forged symbol could point into CRIU's restorer code, which runs in the process with all
+//! capabilities and no seccomp filter.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use super::images::ImageDir;
+use super::processes::DumpedProcess;
+use super::{ImageValidationError, require};
+use checkpoint_criu::wire::MalformedMessage;
+use checkpoint_process::ranges::PAGE_BYTES;
+
+// Field numbers and flags from CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
+const MAPPINGS: u32 = 14;
+const MAPPING_START: u32 = 1;
+const MAPPING_END: u32 = 2;
+const MAPPING_STATUS: u32 = 7;
+const IS_VDSO: u32 = 8;
+const PAGES_NUMBER: u32 = 1;
+const RUN_START: u32 = 1;
+const RUN_OLD_COUNT: u32 = 2;
+const RUN_FLAGS: u32 = 4;
+const RUN_COUNT: u32 = 5;
+const IS_PRESENT: u32 = 4;
+
+const VDSO_BYTES_MAX: u64 = 64 << 10;
+const JUMP_BYTES: usize = 16;
+
+pub(super) fn check(images: &ImageDir<'_>, process: &DumpedProcess) -> Result<(), ImageValidationError> {
+    let pid = process.pid;
+    for mapping in images.read(&format!("mm-{pid}"))?.first()?.messages(MAPPINGS) {
+        let mapping = mapping?;
+        if mapping.number(MAPPING_STATUS)? & IS_VDSO != 0 {
+            let start = mapping.long(MAPPING_START)?;
+            let vdso = read(images, pid, start, mapping.long(MAPPING_END)?.wrapping_sub(start))?;
+            let is_harmless = |vdso: Vec<u8>| symbols_in_bounds(&vdso) == Some(true) || is_host_vdso(&vdso);
+            require!(vdso.is_some_and(is_harmless), "process {pid} has a modified vDSO");
+        }
+    }
+    Ok(())
+}
+
+/// Reads a range of a process's memory, if the images contain all of it. Adjacent page runs are contiguous in
+/// the pages image.
+fn read(
+    images: &ImageDir<'_>,
+    pid: u32,
+    start: u64,
+    bytes: u64,
+) -> Result<Option<Vec<u8>>, ImageValidationError> {
+    let pagemap = images.read(&format!("pagemap-{pid}"))?;
+    let (end, mut before, mut within) = (start.saturating_add(bytes), 0_u64, 0_u64);
+    for run in pagemap.entries().skip(1) {
+        let run = run?;
+        if run.number(RUN_FLAGS)? & IS_PRESENT != 0 {
+            let (from, pages) = (run.long(RUN_START)?, run.long(RUN_COUNT)?.max(run.long(RUN_OLD_COUNT)?));
+            let to = from.saturating_add(pages.saturating_mul(PAGE_BYTES));
+            before = before.saturating_add(to.min(start).saturating_sub(from));
+            within = within.saturating_add(to.min(end).saturating_sub(from.max(start)));
+        }
+    }
+    if within != bytes || bytes > VDSO_BYTES_MAX {
+        return Ok(None);
+    }
+    let mut memory = vec![0; usize::try_from(bytes).map_err(|_| MalformedMessage::Corrupt)?];
+    images.read_at(&format!("pages-{}", pagemap.first()?.number(PAGES_NUMBER)?), before, &mut memory)?;
+    Ok(Some(memory))
+}
+
+/// Returns whether all function symbols point inside the vDSO, or `None` if it is malformed. Offsets are from
+/// elf(5).
+///
+/// CRIU looks up symbols through a hash table, which can point anywhere after the first symbol, so all those
+/// bytes are checked as symbols.
+fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
+    const STRINGS: usize = 5;
+    const SYMBOLS: usize = 6;
+    let header = vdso.get(..64).filter(|header| header.starts_with(b"\x7fELF\x02"))?;
+    let segments = vdso.get(number(&header[32..40])..)?.chunks_exact(56).take(number(&header[56..58]));
+    let segment = |kind: u32| only(segments.clone().filter(|one| one[..4] == kind.to_le_bytes()));
+    let (loaded_at, dynamic) = (&segment(libc::PT_LOAD)?[16..24], &segment(libc::PT_DYNAMIC)?[8..16]);
+    let tags = vdso.get(number(dynamic)..)?.chunks_exact(16).take_while(|tag| number(&tag[..8]) != 0);
+    let table = |kind| vdso.get(number(&only(tags.clone().filter(|tag| number(&tag[..8]) == kind))?[8..])..);
+    let strings = table(STRINGS)?;
+    let is_used = |symbol: &&[u8]| {
+        let name = strings.get(number(&symbol[..4])..).unwrap_or_default();
+        let is_function_or_global = symbol[4] & 0xf == 2 || symbol[4] >> 4 == 1;
+        is_function_or_global && (name.starts_with(b"__vdso_") || name.starts_with(b"__kernel_"))
+    };
+    let mut used = table(SYMBOLS)?.chunks_exact(24).filter(is_used);
+    Some(number(loaded_at) == 0 && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES))
+}
+
+/// Returns whether `vdso` is identical to this kernel's. The code of a genuine vDSO may look like an
+/// out-of-bounds symbol by chance.
+fn is_host_vdso(vdso: &[u8]) -> bool {
+    read_host_vdso(vdso.len()).is_some_and(|ours| ours == vdso)
+}
+
+fn read_host_vdso(bytes: usize) -> Option<Vec<u8>> {
+    let start = *procfs::process::Process::myself().ok()?.auxv().ok()?.get(&libc::AT_SYSINFO_EHDR)?;
+    let mut vdso = vec![0; bytes];
+    File::open("/proc/self/mem").ok()?.read_exact_at(&mut vdso, start).ok().map(|()| vdso)
+}
+
+fn number(little_endian: &[u8]) -> usize {
+    little_endian.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
+}
+
+fn only<T>(mut all: impl Iterator<Item = T>) -> Option<T> {
+    all.next().filter(|_| all.next().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_vdso_passes_symbol_check() {
+        let vdso = read_host_vdso(8 << 10).or_else(|| read_host_vdso(4 << 10)).unwrap();
+        assert_eq!(symbols_in_bounds(&vdso), Some(true));
+        assert_eq!(symbols_in_bounds(&vdso[..100]), None);
+    }
+}

@@ -1,0 +1,180 @@
+//! Checks that restored processes stay within the container's security context on this node. Nothing from the
+//! source is trusted.
+//!
+//! [`crate::validation`] has already validated the CRIU images. This module queries the kernel for what CRIU
+//! actually restored, so that a forged image gains nothing if the validator and CRIU parse it differently.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use super::container::{Container, Fields, ProcDir, Process, inspect_each};
+use super::snapshot::Snapshot;
+use crate::spec::MountSource;
+use crate::validation::RestoreSecurityContext;
+
+/// Namespaces that all processes of a container must share with each other, and never with the host.
+const NAMESPACES: [&str; 7] = ["ns/user", "ns/mnt", "ns/pid", "ns/net", "ns/ipc", "ns/uts", "ns/cgroup"];
+
+const CAPABILITY_SETS: [&str; 5] = ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"];
+
+/// Describes the first way in which the container exceeds its security context, if any.
+pub(super) fn find_violation(
+    container: &Container,
+    security_context: &RestoreSecurityContext,
+    mounts: &[MountSource],
+) -> io::Result<Option<String>> {
+    let init = ProcDir::of(container.init)?;
+    let (own, ours) = (namespaces(&init)?, namespaces(&ProcDir::of(std::process::id().cast_signed())?)?);
+    if let Some(shared) = own.iter().find(|namespace| ours.contains(namespace)) {
+        return Ok(Some(format!("the container is in the host namespace {shared}")));
+    }
+    if [&container.users, &container.groups]
+        .iter()
+        .any(|map| map.0.iter().any(|range| !security_context.ids.contains(range)))
+    {
+        return Ok(Some("the container maps user or group IDs that are not allocated to it".to_owned()));
+    }
+    let of_process = |process: &Process, _: &mut Snapshot| {
+        let found = process_violation(&ProcDir::of(process.pid)?, &own, security_context)?;
+        Ok(found.map(|excess| format!("process {} {excess}", process.id)))
+    };
+    let of_processes = inspect_each(&container.processes, &mut Snapshot::default(), of_process)?;
+    let mountinfo = init.read("mountinfo")?;
+    Ok(of_processes
+        .into_iter()
+        .flatten()
+        .next()
+        .or_else(|| mount_violation(&mountinfo, security_context, mounts)))
+}
+
+fn namespaces(dir: &ProcDir) -> io::Result<Vec<String>> {
+    NAMESPACES.iter().map(|name| dir.link(name)).collect()
+}
+
+fn process_violation(
+    dir: &ProcDir,
+    containers: &[String],
+    security_context: &RestoreSecurityContext,
+) -> io::Result<Option<&'static str>> {
+    if namespaces(dir)? != containers {
+        return Ok(Some("is outside the container's namespaces"));
+    }
+    let threads = dir.subdir("task")?.numeric_entries()?.into_iter();
+    let found = threads
+        .map(|tid| Ok(thread_violation(&Fields::of(&ProcDir::of(tid)?.read("status")?), security_context)));
+    found.filter_map(io::Result::transpose).next().transpose()
+}
+
+fn thread_violation(status: &Fields<'_>, security_context: &RestoreSecurityContext) -> Option<&'static str> {
+    let is_granted =
+        |id: u32| security_context.ids.iter().any(|&[_, first, count]| id.wrapping_sub(first) < count);
+    let mut ids =
+        ["Uid", "Gid", "Groups"].into_iter().flat_map(|name| status.get(name).split_ascii_whitespace());
+    if !ids.all(|id| id.parse().is_ok_and(is_granted)) {
+        Some("has a user or group ID outside the container's range")
+    } else if !CAPABILITY_SETS
+        .iter()
+        .all(|set| status.bits(set).is_ok_and(|bits| bits & !security_context.capabilities == 0))
+    {
+        Some("has capabilities that the container was not granted")
+    } else if security_context.no_new_privileges && status.get("NoNewPrivs") != "1" {
+        Some("can gain privileges (no_new_privs is not set)")
+    } else if (status.innermost("Seccomp_filters") as usize) < security_context.filters.len() {
+        Some("is missing a seccomp filter")
+    } else {
+        None
+    }
+}
+
+fn mount_violation(
+    mountinfo: &str,
+    security_context: &RestoreSecurityContext,
+    given: &[MountSource],
+) -> Option<String> {
+    // If several mounts share a mount point, the last one is on top.
+    let mounted: BTreeMap<String, &str> =
+        mounts(mountinfo).map(|(point, options)| (unescaped(point), options)).collect();
+    let options = |path: &Path| path.to_str().and_then(|path| mounted.get(path));
+    let root = Path::new("/");
+    let is_known = |path: &Path| {
+        path == root
+            || given.iter().any(|mount| mount.path == path)
+            || security_context.kernel_mounts.keys().any(|kernels| path.starts_with(kernels))
+    };
+    let unknown = mounted.keys().find(|point| !is_known(Path::new(point)));
+    let mut read_only = security_context
+        .read_only_paths
+        .iter()
+        .map(Path::new)
+        .chain(security_context.read_only_root.then_some(root));
+    let writable = read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
+    let visible = security_context.masked_paths.iter().find(|path| options(path).is_none());
+    (unknown.map(|point| format!("the container has an unexpected mount at {point:?}")))
+        .or_else(|| writable.map(|path| format!("read-only path {} is writable", path.display())))
+        .or_else(|| visible.map(|path| format!("masked path {} is visible", path.display())))
+}
+
+/// Returns the mount point and options of each mount (proc_pid_mountinfo(5)).
+pub(super) fn mounts(mountinfo: &str) -> impl Iterator<Item = (&str, &str)> {
+    mountinfo
+        .lines()
+        .map(|line| line.split(' ').skip(4))
+        .filter_map(|mut fields| fields.next().zip(fields.next()))
+}
+
+fn unescaped(point: &str) -> String {
+    point.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::validation::KernelMount;
+
+    fn security_context() -> RestoreSecurityContext {
+        RestoreSecurityContext {
+            ids: vec![[0, 1000, 10]],
+            capabilities: 3,
+            no_new_privileges: true,
+            filters: vec![Vec::new(); 2],
+            kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0 })].into(),
+            read_only_paths: ["/proc/sys".into()].into(),
+            masked_paths: ["/proc/keys".into()].into(),
+            ..RestoreSecurityContext::default()
+        }
+    }
+
+    #[test]
+    fn detects_excess_thread_privileges() {
+        let within = "Uid:\t1000\t1009\nCapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\nNoNewPrivs:1\nSeccomp_filters:2";
+        let check =
+            |first: &str| thread_violation(&Fields::of(&format!("{first}\n{within}")), &security_context());
+        assert_eq!(check("Seccomp_filters:3"), None);
+        for beyond in
+            ["Uid:\t1000\t0", "Groups:1010", "CapBnd:7", "CapAmb:", "NoNewPrivs:0", "Seccomp_filters:1"]
+        {
+            assert!(check(beyond).is_some(), "{beyond}");
+        }
+    }
+
+    #[test]
+    fn detects_mount_violations() {
+        let given = [MountSource { path: "/my data".into(), source: "/x".into() }];
+        let check = |mounts: &str| {
+            let mountinfo: String =
+                mounts.split(", ").map(|mount| format!("1 1 0:1 / {mount} - x x rw\n")).collect();
+            mount_violation(&mountinfo, &security_context(), &given).unwrap_or_default()
+        };
+        assert_eq!(check("/ rw, /my\\040data rw, /proc rw, /proc/sys ro, /proc/keys rw"), "");
+        assert_eq!(
+            check("/node rw, /proc/sys ro, /proc/keys rw"),
+            "the container has an unexpected mount at \"/node\""
+        );
+        assert_eq!(
+            check("/proc/sys ro, /proc/sys rw, /proc/keys rw"),
+            "read-only path /proc/sys is writable"
+        );
+        assert_eq!(check("/proc/sys ro"), "masked path /proc/keys is visible");
+    }
+}

@@ -1,0 +1,142 @@
+//! Reads a container's state from the kernel, without modifying the container or touching its memory.
+//!
+//! A [`Inspection`] has four phases, so that most of the work can overlap with CRIU's.
+//!
+//! - The source reads the mappings while CRIU stops the threads. CRIU then waits for [`Inspection::threads`]. The
+//!   other two phases run during the dump.
+//! - The target reads the mappings and processes while CRIU restores credentials and registers. The migration
+//!   then waits for [`Inspection::threads`] and [`Inspection::finish`].
+
+mod descriptors;
+mod mappings;
+pub(super) mod namespaces;
+pub(super) mod objects;
+pub(super) mod process;
+pub(super) mod sockets;
+pub(super) mod threads;
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::{io, thread};
+
+use super::container::{Container, ProcDir, Process, inspect_each};
+use super::snapshot::{FactSubject, OBJECT, Snapshot};
+use super::{Row, options};
+use crate::manifest::StdioPipes;
+use objects::{ObjectContext, OpenObject};
+
+pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";
+
+/// Number of objects that one thread inspects per batch. A smaller batch isn't worth another thread.
+const OBJECT_BATCH_SIZE: usize = 16;
+
+/// The file descriptor numbers of each process.
+pub(super) type ProcessFds = Vec<(Process, Vec<i32>)>;
+
+/// An inspection in progress, holding the facts recorded so far.
+#[derive(Default)]
+pub(super) struct Inspection {
+    snapshot: Snapshot,
+    objects: Vec<OpenObject>,
+}
+
+/// Runs all inspection phases in sequence and returns the snapshot.
+pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
+    let mut look = Inspection::mappings(container)?;
+    let numbers = look.threads(container)?;
+    look.processes(container, &numbers)?.finish(container, StdioPipes::default())
+}
+
+/// Returns the descriptors listed in a snapshot. `/proc` can't be used during a restore, when the processes
+/// also hold some of CRIU's descriptors.
+pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds {
+    let mut by_id = BTreeMap::<u32, Vec<i32>>::new();
+    for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == OBJECT) {
+        if let FactSubject::Descriptor(id, fd) = fact.subject {
+            by_id.entry(id).or_default().push(fd);
+        }
+    }
+    container
+        .processes
+        .iter()
+        .map(|process| (*process, by_id.remove(&process.id).unwrap_or_default()))
+        .collect()
+}
+
+impl Inspection {
+    pub(super) fn mappings(container: &Container) -> io::Result<Self> {
+        let (mut look, files) = (Self::default(), mappings::FileNameCache::default());
+        inspect_each(&container.processes, &mut look.snapshot, |&process, into| {
+            mappings::record(container.side, process, &files, into)
+        })?;
+        Ok(look)
+    }
+
+    /// Inspects the threads and the other state that CRIU disturbs: it adds descriptors and changes socket
+    /// options.
+    pub(super) fn threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
+        let processes = &container.processes;
+        self.snapshot.record(
+            Row::Processes,
+            FactSubject::Container,
+            "the number of processes",
+            processes.len(),
+        );
+        inspect_each(processes, &mut self.snapshot, |&process, into| {
+            let dir = ProcDir::of(process.pid)?;
+            threads::record(container, process, &dir, into)?;
+            let fds = dir.subdir("fd")?.numeric_entries()?;
+            into.record(
+                Row::Descriptors,
+                FactSubject::Process(process.id),
+                "the number of descriptors",
+                fds.len(),
+            );
+            options::record_changed_by_dump(process, &fds, into)?;
+            Ok((process, fds))
+        })
+    }
+
+    /// Inspects the process-wide state and the descriptors of each process.
+    pub(super) fn processes(mut self, container: &Container, numbers: &ProcessFds) -> io::Result<Self> {
+        let opened = inspect_each(numbers, &mut self.snapshot, |(process, fds), into| {
+            let dir = ProcDir::of(process.pid)?;
+            process::record(container, *process, &dir, into)?;
+            descriptors::record(*process, &dir, fds, into)
+        })?;
+        self.objects = distinct(opened.into_iter().flatten(), &mut self.snapshot);
+        Ok(self)
+    }
+
+    /// Inspects the objects behind the descriptors and the namespaces, and returns the finished snapshot.
+    pub(super) fn finish(self, container: &Container, stdio: StdioPipes) -> io::Result<Snapshot> {
+        let Self { mut snapshot, objects } = self;
+        thread::scope(|scope| {
+            let namespaces =
+                thread::Builder::new().spawn_scoped(scope, || namespaces::enter_and_inspect(container))?;
+            let surroundings = ObjectContext::find(container, &objects, stdio)?;
+            inspect_each(
+                &objects.chunks(OBJECT_BATCH_SIZE).collect::<Vec<_>>(),
+                &mut snapshot,
+                |some, into| some.iter().try_for_each(|object| objects::record(object, &surroundings, into)),
+            )?;
+            snapshot.merge(namespaces.join().unwrap_or_else(|panic| resume_unwind(panic))?);
+            Ok(snapshot)
+        })
+    }
+}
+
+/// Keeps the first descriptor of each object, and records each other descriptor as an alias of that one.
+/// Inode numbers can't be recorded, because a migration changes them.
+fn distinct(opened: impl Iterator<Item = OpenObject>, into: &mut Snapshot) -> Vec<OpenObject> {
+    let mut firsts = BTreeMap::new();
+    let is_first = |object: &OpenObject| {
+        let Some(identity) = object.identity() else { return true };
+        let first = *firsts.entry(identity).or_insert(object.holder);
+        if first != object.holder {
+            into.record(Row::Descriptors, object.holder.subject(), FIRST_DESCRIPTOR, first);
+        }
+        first == object.holder
+    };
+    opened.filter(is_first).collect()
+}

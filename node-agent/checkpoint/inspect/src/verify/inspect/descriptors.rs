@@ -1,0 +1,114 @@
+//! Records the target and fdinfo (proc_pid_fdinfo(5)) of each file descriptor of a process.
+
+use std::io;
+
+use super::objects::{OpenObject, ProcessFd};
+use crate::verify::Row;
+use crate::verify::container::{ProcDir, Process};
+use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
+use checkpoint_fixups::locks::LockEntry;
+
+/// The open(2) flags that remain meaningful after a file is opened.
+const PERSISTENT_FLAGS: i32 = libc::O_ACCMODE
+    | libc::O_APPEND
+    | libc::O_ASYNC
+    | libc::O_CLOEXEC
+    | libc::O_DIRECT
+    | libc::O_NOATIME
+    | libc::O_NONBLOCK
+    | libc::O_PATH
+    | libc::O_SYNC;
+
+/// The events that epoll adds to each watch. A one-shot watch loses them when it fires, and CRIU adds them again.
+const ALWAYS_WATCHED: u32 = (libc::EPOLLERR | libc::EPOLLHUP).cast_unsigned();
+
+/// The namespace types (namespaces(7)).
+const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
+
+/// Records the descriptors `fds` and returns the objects that need further inspection.
+pub(super) fn record(
+    process: Process,
+    dir: &ProcDir,
+    fds: &[i32],
+    into: &mut Snapshot,
+) -> io::Result<Vec<OpenObject>> {
+    let (links, infos) = (dir.subdir("fd")?, dir.subdir("fdinfo")?);
+    let mut objects = Vec::new();
+    for &fd in fds {
+        let (holder, name) = (ProcessFd { process: process.id, fd }, fd.to_string());
+        let link = links.link(&name)?;
+        let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
+        let namespace = namespace(dir, &link);
+        into.record(
+            Row::Descriptors,
+            holder.subject(),
+            OBJECT,
+            numbered.or(namespace.as_deref()).unwrap_or(&link),
+        );
+        // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of the
+        // descriptor's actual flag.
+        let lasting = if link.starts_with("/dev/pts/") {
+            PERSISTENT_FLAGS & !libc::O_CLOEXEC
+        } else {
+            PERSISTENT_FLAGS
+        };
+        let info = infos.read(&name)?;
+        if record_fdinfo(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
+            objects.extend(OpenObject::of(holder, &link, &info, links.stat(&name)?));
+        }
+    }
+    Ok(objects)
+}
+
+/// Describes a link such as `net:[4026532288]` without its inode number, which differs on the target.
+fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
+    let (kind, _) = link.split_once(":[").filter(|(kind, _)| NAMESPACES.contains(kind))?;
+    let is_own = dir.link(&format!("ns/{kind}")).is_ok_and(|own| own == link);
+    Some(format!("{} {kind} namespace", if is_own { "its own" } else { "another" }))
+}
+
+/// Records the facts in a descriptor's fdinfo and returns the descriptor's flags.
+fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snapshot) -> i32 {
+    let mut flags = 0;
+    for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
+        let value = value.trim();
+        match name {
+            "pos" => into.record(Row::Descriptors, subject, "the position", value),
+            "flags" => {
+                flags = i32::from_str_radix(value, 8).unwrap_or(0) & lasting;
+                into.record(Row::Descriptors, subject, "the set of flags", format_args!("0{flags:o}"));
+            }
+            "lock" => LockEntry::parse(value)
+                .iter()
+                .for_each(|held| into.record(Row::Locks, subject, held.lock, "held")),
+            "eventfd-count" | "sigmask" => into.record(Row::Events, subject, name, value),
+            // Older kernels don't report this field, so record it only when it is set.
+            "eventfd-semaphore" if value != "0" => into.record(Row::Events, subject, name, value),
+            "tfd" => record_epoll(subject, value, into),
+            "inotify wd" => record_inotify(subject, value, into),
+            "clockid" | "it_interval" => into.record(Row::Timers, subject, name, value),
+            "tty-index" => into.record(Row::Terminals, subject, name, value),
+            _ => {}
+        }
+    }
+    flags
+}
+
+/// Records an epoll watch from a line like `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The first
+/// number may refer to a closed descriptor.
+fn record_epoll(subject: FactSubject, watch: &str, into: &mut Snapshot) {
+    let mut values = watch.split_ascii_whitespace().skip(2).step_by(2);
+    let events = values.next().and_then(|events| u32::from_str_radix(events, 16).ok()).unwrap_or(0);
+    let data = values.next().unwrap_or_default();
+    into.record(Row::Events, subject, format_args!("the watch with data {data}"), events & !ALWAYS_WATCHED);
+}
+
+/// Records an inotify watch from a line like `3 ino:9e7e sdev:800013 mask:800afce ignored_mask:0`.
+fn record_inotify(subject: FactSubject, watch: &str, into: &mut Snapshot) {
+    let mut fields = watch.split(' ');
+    let number = fields.next().unwrap_or_default();
+    let mask = fields.find_map(|field| u32::from_str_radix(field.strip_prefix("mask:")?, 16).ok());
+    // CRIU loses `IN_EXCL_UNLINK`, which only suppresses some events. .NET always sets it.
+    let mask = mask.unwrap_or(0) & !libc::IN_EXCL_UNLINK;
+    into.record(Row::Events, subject, format_args!("watch {number}"), format_args!("mask {mask:x}"));
+}

@@ -1,0 +1,202 @@
+//! Records the memory mappings of a process (proc_pid_smaps(5)). The kernel splits and merges mappings
+//! freely, so adjacent ones that an application can't distinguish count as one.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, io};
+
+use crate::verify::Row;
+use crate::verify::container::{ProcDir, Process, Side};
+use crate::verify::snapshot::{FactSubject, Snapshot};
+use checkpoint_process::ranges::PAGE_BYTES;
+use checkpoint_process::vmas::{self, VM_FLAG_NAMES};
+
+/// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on. The others
+/// are kernel bookkeeping or belong to dirty page tracking.
+const COMPARED_FLAGS: &str = "rd wr ex ms gd lo sr rr dc ht wf dd hg nh mg";
+const GROWS_DOWN: u64 = 1 << 8;
+/// `VM_DONTEXPAND` (`de`). Among mappings without a file, only kernel-created ones such as the vDSO have this
+/// flag.
+const DONT_EXPAND: u64 = 1 << 18;
+
+/// A cache of mapped file names, keyed by [`vmas::Mapping::path`]. The processes of a container mostly map
+/// the same files.
+#[derive(Default)]
+pub(super) struct FileNameCache(Mutex<BTreeMap<u64, Arc<str>>>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Mapping {
+    start: u64,
+    end: u64,
+    flags: u64,
+    /// The mapped file's name and the offset into the file.
+    file: Option<(Arc<str>, u64)>,
+    /// Whether the kernel created the mapping, as it does for the vDSO.
+    is_kernel_owned: bool,
+}
+
+pub(super) fn record(
+    side: Side,
+    process: Process,
+    files: &FileNameCache,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let dir = ProcDir::of(process.pid)?;
+    let all = match vmas::list(process.pid) {
+        Ok(listed) => files.name(&listed, &dir)?,
+        Err(_no_shortcut) => FileNameCache::default().name(&parse(&dir.read("smaps")?), &dir)?,
+    };
+    for mapping in compared(side, all) {
+        into.record(
+            Row::Mappings,
+            FactSubject::Process(process.id),
+            format_args!("below {:x}", mapping.end),
+            &mapping,
+        );
+    }
+    Ok(())
+}
+
+impl FileNameCache {
+    fn name(&self, listed: &[vmas::Vma], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
+        let (mut names, compared) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED_FLAGS));
+        let named = |&vmas::Vma { start, end, flags, offset_pages, path }: &vmas::Vma| {
+            if path != 0 && !names.contains_key(&path) {
+                names.insert(path, base_name(&dir.mapped(&format!("map_files/{start:x}-{end:x}"))?).into());
+            }
+            let file = names.get(&path).map(|name| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
+            let is_kernel_owned = path == 0 && flags & DONT_EXPAND != 0;
+            Ok(Mapping { start, end, flags: flags & compared, file, is_kernel_owned })
+        };
+        listed.iter().map(named).collect()
+    }
+}
+
+/// Returns a file's name without its directory, which may be mounted at several paths. A memfd counts as a
+/// deleted file, because CRIU restores shared anonymous memory as a memfd.
+fn base_name(path: &str) -> &str {
+    if path.starts_with("/memfd:") { ProcDir::DELETED } else { path.rsplit('/').next().unwrap_or(path) }
+}
+
+/// Parses `smaps`, where each mapping starts with a line like `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and
+/// ends with its flags.
+fn parse(smaps: &str) -> Vec<vmas::Vma> {
+    let hex = |digits| u64::from_str_radix(digits, 16).ok();
+    let begin = |line| {
+        let mut fields = str::split(line, ' ');
+        let (start, end) = fields.next()?.split_once('-')?;
+        let (start, end, offset_pages) = (hex(start)?, hex(end)?, hex(fields.nth(1)?)? / PAGE_BYTES);
+        Some(vmas::Vma {
+            start,
+            end,
+            flags: 0,
+            offset_pages,
+            path: if fields.next()? == "00:00" { 0 } else { end },
+        })
+    };
+    let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
+    let all = smaps.lines().filter_map(begin).zip(flags).map(|(begun, flags)| vmas::Vma { flags, ..begun });
+    // Skip `[vsyscall]`, which is at a kernel address.
+    all.filter(|mapping| mapping.start.cast_signed() >= 0).collect()
+}
+
+fn bits(flags: &str) -> u64 {
+    let places = flags
+        .split_ascii_whitespace()
+        .filter_map(|flag| VM_FLAG_NAMES.iter().position(|known| *known == flag));
+    places.fold(0, |bits, place| bits | 1 << place)
+}
+
+/// Merges adjacent mappings and, on the source, drops kernel-created ones, which may differ on the target.
+/// The target keeps them: a task's original vDSO becomes ordinary memory on other kernels, and CRIU turns it
+/// back into the real vDSO when the task returns.
+fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
+    all.retain(|mapping| side == Side::Target || !mapping.is_kernel_owned);
+    all.dedup_by(|next, last| last.can_merge_with(next).then(|| last.end = next.end).is_some());
+    all
+}
+
+impl Mapping {
+    fn can_merge_with(&self, next: &Self) -> bool {
+        let file_at_end =
+            || self.file.clone().map(|(name, offset)| (name, offset.wrapping_add(self.end - self.start)));
+        (self.end, self.flags, self.is_kernel_owned) == (next.start, next.flags, next.is_kernel_owned)
+            && file_at_end() == next.file
+    }
+}
+
+impl fmt::Display for Mapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Omit the size of a stack, which grows when CRIU uses it.
+        match self.flags & GROWS_DOWN {
+            0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
+            _ => f.write_str("a stack")?,
+        }
+        let mut set = VM_FLAG_NAMES.iter().enumerate().filter(|(place, _)| self.flags >> place & 1 == 1);
+        set.try_for_each(|(_, flag)| f.write_str(" ").and(f.write_str(flag)))?;
+        self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn merges_indistinguishable_neighbors() {
+        let parts = [
+            ("rd", Some(0)),
+            ("rd", Some(0x1000)),
+            ("rd", Some(0x1000)),
+            ("rd", None),
+            ("rd", None),
+            ("rd wf", None),
+        ];
+        let all = (0..).step_by(0x1000).zip(parts).map(|(start, (flags, offset))| Mapping {
+            start,
+            end: start + 0x1000,
+            flags: bits(flags),
+            file: offset.map(|offset| ("a".into(), offset)),
+            is_kernel_owned: false,
+        });
+        let rendered: Vec<_> = compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
+        assert_eq!(rendered, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
+    }
+
+    #[test]
+    fn old_vdso_matches_real_vdso_on_target() {
+        let render = |side, vdso_is_real| {
+            let all = [(0, "rd ex", vdso_is_real), (0x2000, "rd wr", false)];
+            let all = all.map(|(start, flags, is_kernel_owned)| Mapping {
+                start,
+                end: start + 0x2000,
+                flags: bits(flags),
+                file: None,
+                is_kernel_owned,
+            });
+            compared(side, all.into()).iter().map(Mapping::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(render(Side::Source, false), render(Side::Target, true));
+        assert_eq!(render(Side::Source, true), ["8K rd wr"]);
+    }
+
+    /// One node in a migration may use the BPF iterator while the other falls back to `smaps`.
+    #[test]
+    fn bpf_iterator_matches_smaps() {
+        let mut shell = Command::new("sh");
+        let mut shell =
+            shell.args(["-c", "echo; read x"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
+        let both = [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
+        let [quick, slow] = both.map(|listed| FileNameCache::default().name(&listed, &dir).unwrap());
+        let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap()));
+        shell.wait().unwrap();
+        assert_eq!(quick, slow);
+        assert!(quick.iter().any(|mapping| mapping.to_string().contains(&code)), "{quick:?}");
+    }
+}

@@ -1,0 +1,73 @@
+//! Records the state of a container's namespaces, whether or not any process uses that state.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
+
+use crate::verify::confinement::mounts;
+use crate::verify::container::{Container, ProcDir};
+use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
+use crate::verify::{Row, ipc};
+
+/// The mount options that restrict an application.
+const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
+
+/// Directories whose files aren't transferred with any file tree. `/dev/mqueue` lists the POSIX message
+/// queues.
+const UNTRANSFERRED_DIRS: [&str; 2] = ["/dev", "/dev/mqueue"];
+const FILES_MAX: usize = 1000;
+
+pub(in crate::verify) const LINK: &str = "a link to ";
+
+/// Records the container's mounts, `/dev` entries, hostname and System V objects. The calling thread stays in
+/// the container's IPC and UTS namespaces, so it must exit afterwards.
+pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
+    let mut seen = Snapshot::default();
+    record_mounts(&ProcDir::of(container.init)?.read("mountinfo")?, &mut seen);
+    for path in UNTRANSFERRED_DIRS {
+        // A container may lack the directory.
+        directory(container.init, path).map_or(Ok(()), |dir| record_files(path, &dir, &mut seen))?;
+    }
+    ipc::enter(container.init)?;
+    let host = nix::unistd::gethostname()?;
+    seen.record(
+        Row::Namespaces,
+        FactSubject::Container,
+        "the host name",
+        host.as_encoded_bytes().escape_ascii(),
+    );
+    ipc::record(&mut seen)?;
+    Ok(seen)
+}
+
+fn record_mounts(mountinfo: &str, into: &mut Snapshot) {
+    for (point, options) in mounts(mountinfo) {
+        let flags = join_values(options.split(',').filter(|option| MOUNT_FLAGS.contains(option)));
+        into.record(Row::Namespaces, FactSubject::Container, format_args!("the mount at {point}"), flags);
+    }
+}
+
+/// Opens a directory of the container, without following links.
+pub(in crate::verify) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = open(format!("/proc/{init}/root"), flags, Mode::empty())?;
+    Ok(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
+}
+
+fn record_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()> {
+    for entry in Dir::read_from(dir)?.take(FILES_MAX) {
+        let entry = entry?;
+        let what = match entry.file_type() {
+            FileType::Symlink => {
+                format!("{LINK}{}", readlinkat(dir, entry.file_name(), [])?.as_bytes().escape_ascii())
+            }
+            // CRIU rebinds the sockets that are in use.
+            FileType::Socket => continue,
+            _ => "there".to_owned(),
+        };
+        let name = entry.file_name().to_bytes().escape_ascii();
+        into.record(Row::Namespaces, FactSubject::Container, format_args!("{path}/{name}"), what);
+    }
+    Ok(())
+}

@@ -1,0 +1,186 @@
+//! Records the state that can only be read through a duplicated descriptor, for pipes, sockets, terminals,
+//! deleted files, timerfds and inotify.
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
+use std::{fmt, io};
+
+use nix::fcntl::{FcntlArg, fcntl};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FileType, Stat, fcntl_get_seals, fstat, major, minor};
+use rustix::io::ioctl_fionread;
+use rustix::termios::{tcgetattr, tcgetwinsize};
+
+use super::sockets;
+use crate::manifest::StdioPipes;
+use crate::preflight::diag::{UnixSocket, unix_sockets};
+use crate::verify::container::Container;
+use crate::verify::multicast::{self, MulticastGroup};
+use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
+use crate::verify::{Row, timers};
+
+pub(in crate::verify) const INPUT_IS_OPEN: (&str, &str) = ("the input", "open");
+pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
+
+/// The major number of pseudoterminal slaves, followed by the major and minor number of `/dev/ptmx`.
+const PTY_SLAVES: u32 = 136;
+const PTY_MASTER: (u32, u32) = (5, 2);
+
+/// Identifies a file descriptor by container PID and descriptor number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::verify) struct ProcessFd {
+    pub(in crate::verify) process: u32,
+    pub(in crate::verify) fd: i32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ObjectKind {
+    Pipe,
+    Socket,
+    Terminal,
+    Deleted,
+    Inotify,
+    Timer { is_absolute: bool },
+}
+
+/// The kernel object that a file descriptor refers to.
+pub(super) struct OpenObject {
+    pub(super) holder: ProcessFd,
+    pub(super) stat: Stat,
+    kind: ObjectKind,
+}
+
+/// Container-wide data needed to inspect each open object.
+pub(super) struct ObjectContext<'a> {
+    pub(super) container: &'a Container,
+    /// The first descriptor of each socket, keyed by the socket's inode.
+    pub(super) sockets: BTreeMap<u64, ProcessFd>,
+    pub(super) unix: BTreeMap<u64, UnixSocket>,
+    pub(super) groups: Vec<MulticastGroup>,
+    stdio: StdioPipes,
+}
+
+impl ProcessFd {
+    pub(super) fn subject(self) -> FactSubject {
+        FactSubject::Descriptor(self.process, self.fd)
+    }
+}
+
+impl fmt::Display for ProcessFd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of process {}", self.fd, self.process)
+    }
+}
+
+impl OpenObject {
+    /// Classifies the object behind a descriptor. Returns `None` for regular files and other objects that
+    /// `fdinfo` fully describes.
+    pub(super) fn of(holder: ProcessFd, link: &str, info: &str, stat: Stat) -> Option<Self> {
+        let device = (major(stat.st_rdev), minor(stat.st_rdev));
+        let kind = match FileType::from_raw_mode(stat.st_mode) {
+            _ if link == "anon_inode:inotify" => ObjectKind::Inotify,
+            _ if link == "anon_inode:[timerfd]" => {
+                ObjectKind::Timer { is_absolute: !info.contains("settime flags: 00") }
+            }
+            FileType::Fifo => ObjectKind::Pipe,
+            FileType::Socket => ObjectKind::Socket,
+            FileType::CharacterDevice if device.0 == PTY_SLAVES || device == PTY_MASTER => {
+                ObjectKind::Terminal
+            }
+            FileType::RegularFile if stat.st_nlink == 0 => ObjectKind::Deleted,
+            _ => return None,
+        };
+        Some(Self { holder, stat, kind })
+    }
+
+    /// Returns the device and inode, if they uniquely identify this object.
+    pub(super) fn identity(&self) -> Option<(u64, u64)> {
+        matches!(self.kind, ObjectKind::Pipe | ObjectKind::Socket | ObjectKind::Deleted)
+            .then_some((self.stat.st_dev, self.stat.st_ino))
+    }
+}
+
+impl<'a> ObjectContext<'a> {
+    pub(super) fn find(
+        container: &'a Container,
+        objects: &[OpenObject],
+        stdio: StdioPipes,
+    ) -> io::Result<Self> {
+        let sockets = objects.iter().filter(|object| object.kind == ObjectKind::Socket);
+        let sockets = sockets.map(|socket| (socket.stat.st_ino, socket.holder)).collect();
+        let (unix, groups) = (unix_sockets(container.init)?, multicast::groups(container.init)?);
+        Ok(Self { container, sockets, unix, groups, stdio })
+    }
+}
+
+pub(super) fn record(object: &OpenObject, around: &ObjectContext<'_>, into: &mut Snapshot) -> io::Result<()> {
+    let (subject, container) = (object.holder.subject(), around.container);
+    let fd = container.fetch(subject)?;
+    // Stat again: the object's owner may have been restored since the object was listed.
+    let stat = fstat(&fd)?;
+    if object.identity().is_some() {
+        let owner =
+            [container.users.inside(stat.st_uid), container.groups.inside(stat.st_gid), stat.st_mode & 0o777];
+        into.record(Row::Owners, subject, "user, group and mode", join_values(owner));
+    }
+    match object.kind {
+        ObjectKind::Socket => sockets::record(object, &fd, around, into)?,
+        // Skip the stdio pipes, which the shim drains and fills.
+        ObjectKind::Pipe if around.stdio.contains(&Some(stat.st_ino)) => {}
+        ObjectKind::Pipe => {
+            into.record(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
+            into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
+            let has_ended = events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
+            into.record(
+                Row::Queues,
+                subject,
+                INPUT_IS_OPEN.0,
+                if has_ended { "ended" } else { INPUT_IS_OPEN.1 },
+            );
+        }
+        ObjectKind::Timer { is_absolute } => {
+            timers::record(&fd, is_absolute, (subject, container.side), into)?
+        }
+        ObjectKind::Terminal => record_terminal(subject, &fd, into),
+        ObjectKind::Deleted => {
+            into.record(Row::Descriptors, subject, "the size", stat.st_size);
+            // Only a memfd has seals.
+            into.record(
+                Row::Descriptors,
+                subject,
+                "the set of seals",
+                fcntl_get_seals(&fd).map_or(0, |set| set.bits()),
+            );
+        }
+        ObjectKind::Inotify if ioctl_fionread(&fd)? > 0 => {
+            into.record(Row::UnreadEvents, subject, "an event", "unread")
+        }
+        ObjectKind::Inotify => {}
+    }
+    Ok(())
+}
+
+/// Records a terminal's modes and window size. Records nothing for a terminal that has been hung up.
+fn record_terminal(subject: FactSubject, terminal: &OwnedFd, into: &mut Snapshot) {
+    let (Ok(modes), Ok(size)) = (tcgetattr(terminal), tcgetwinsize(terminal)) else { return };
+    let bits = [
+        modes.input_modes.bits(),
+        modes.output_modes.bits(),
+        modes.control_modes.bits(),
+        modes.local_modes.bits(),
+    ];
+    into.record(Row::Terminals, subject, "the set of modes", join_values(bits));
+    into.record(Row::Terminals, subject, "the size", format_args!("{}x{}", size.ws_col, size.ws_row));
+}
+
+/// Polls a descriptor for up to `wait` and returns the events that poll(2) reports.
+pub(in crate::verify) fn events(
+    fd: BorrowedFd<'_>,
+    wanted: PollFlags,
+    wait: Duration,
+) -> io::Result<PollFlags> {
+    let (mut asked, wait) = ([PollFd::new(&fd, wanted)], wait.try_into().map_err(io::Error::other)?);
+    rustix::io::retry_on_intr(|| poll(&mut asked, Some(&wait)))?;
+    Ok(asked[0].revents())
+}

@@ -1,0 +1,108 @@
+//! Records process-wide state, such as directories, resource limits and timers.
+
+use std::io;
+
+use crate::verify::Row;
+use crate::verify::container::{Container, ProcDir, Process};
+use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
+use checkpoint_process::sys::sched;
+
+pub(in crate::verify) const COREDUMP_FILTER: &str = "coredump_filter";
+
+/// The default `coredump_filter` (core(5)).
+const DEFAULT_COREDUMP_FILTER: &str = "00000033";
+
+/// Resource limit names, indexed by their `RLIMIT_*` number (getrlimit(2)).
+pub(in crate::verify) const LIMITS: [&str; 16] = [
+    "CPU",
+    "FSIZE",
+    "DATA",
+    "STACK",
+    "CORE",
+    "RSS",
+    "NPROC",
+    "NOFILE",
+    "MEMLOCK",
+    "AS",
+    "LOCKS",
+    "SIGPENDING",
+    "MSGQUEUE",
+    "NICE",
+    "RTPRIO",
+    "RTTIME",
+];
+
+/// Field numbers in `/proc/PID/stat`, as listed in proc_pid_stat(5).
+const TERMINAL: usize = 7;
+const FOREGROUND: usize = 8;
+const LAYOUT: [usize; 10] = [26, 27, 28, 45, 46, 47, 48, 49, 50, 51];
+
+pub(super) fn record(
+    container: &Container,
+    process: Process,
+    dir: &ProcDir,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let subject = FactSubject::Process(process.id);
+    into.record(Row::Directories, subject, "the working directory", dir.link("cwd")?);
+    into.record(Row::Directories, subject, "the root directory", dir.link("root")?);
+    into.record(Row::Names, subject, "the program", dir.mapped("exe")?);
+    for name in ["oom_score_adj", "personality"] {
+        into.record(Row::Scheduling, subject, name, dir.read(name)?.trim());
+    }
+    // The file doesn't exist on kernels without core dump support.
+    if let Some(filter) =
+        dir.read(COREDUMP_FILTER).ok().filter(|filter| filter.trim() != DEFAULT_COREDUMP_FILTER)
+    {
+        into.record(Row::Tuning, subject, COREDUMP_FILTER, filter.trim());
+    }
+    for (resource, name) in (0..).zip(LIMITS) {
+        let [soft, hard] = sched::limit(process.pid, resource, None)?;
+        into.record(Row::Limits, subject, name, format_args!("{soft} {hard}"));
+    }
+    record_stat(container, subject, &dir.read("stat")?, into);
+    record_timers(subject, &dir.read("timers")?, into);
+    record_children(subject, dir, into)
+}
+
+fn record_stat(container: &Container, subject: FactSubject, stat: &str, into: &mut Snapshot) {
+    let after_name: Vec<&str> =
+        stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
+    let field = |number: usize| after_name.get(number - 3).copied().unwrap_or_default();
+    into.record(Row::Terminals, subject, "the controlling terminal", field(TERMINAL));
+    let foreground = container.id_of(field(FOREGROUND).parse().unwrap_or(0));
+    // The foreground job may have just exited.
+    if foreground != 0 {
+        into.record(Row::Terminals, subject, "the group in the foreground", foreground);
+    }
+    into.record(
+        Row::Mappings,
+        subject,
+        "the place of code, data and arguments",
+        join_values(LAYOUT.map(field)),
+    );
+}
+
+/// Records POSIX timers. Each has four lines (proc_pid_timers(5)); the third ends in a host TID, which is
+/// dropped.
+fn record_timers(subject: FactSubject, timers: &str, into: &mut Snapshot) {
+    for [id, signal, notify, clock] in timers.lines().collect::<Vec<_>>().as_chunks().0 {
+        let notify = notify.split('.').next().unwrap_or_default();
+        into.record(
+            Row::Timers,
+            subject,
+            format_args!("timer {id}"),
+            format_args!("{signal}, {notify}, {clock}"),
+        );
+    }
+}
+
+/// Records the number of child processes. Zombie children aren't in the cgroup, but their parent may still
+/// wait for them.
+fn record_children(subject: FactSubject, dir: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
+    let threads = dir.subdir("task")?;
+    let of = |tid| Ok(threads.read(&format!("{tid}/children"))?.split_ascii_whitespace().count());
+    let children = threads.numeric_entries()?.into_iter().map(of).sum::<io::Result<usize>>()?;
+    into.record(Row::Processes, subject, "the number of children", children);
+    Ok(())
+}

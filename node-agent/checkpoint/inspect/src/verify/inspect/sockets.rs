@@ -1,0 +1,169 @@
+//! Records the type, peer and queued data of a socket.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+use rustix::io::ioctl_fionread;
+use rustix::net::{getpeername, getsockname};
+
+use super::objects::{ObjectContext, OpenObject, UNREAD_BYTES, events};
+use crate::verify::container::Side;
+use crate::verify::options::{self, Socket};
+use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
+use crate::verify::{Row, multicast, peers, socket_files};
+use checkpoint_fixups::sockets::is_within_task;
+use checkpoint_process::sys::{socket, unacknowledged_bytes};
+
+const KIND: &str = "family, type and protocol";
+pub(in crate::verify) const BACKLOG: &str = "the backlog";
+
+/// The poll(2) events that are recorded, each with its fact name.
+pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
+const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
+const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
+const END: (PollFlags, &str) = (PollFlags::RDHUP, "the end of the input");
+
+/// Constants for `struct tcp_info`: the number of bytes to read, three TCP states, and the index of the word
+/// that holds a listener's backlog.
+const INFO_BYTES: usize = 32;
+const ESTABLISHED: u8 = 1;
+const CLOSED: u8 = 7;
+const CLOSE_WAIT: u8 = 8;
+const BACKLOG_WORD: usize = 7;
+
+pub(super) fn record(
+    object: &OpenObject,
+    fd: &OwnedFd,
+    around: &ObjectContext<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let (subject, socket) = (object.holder.subject(), Socket::of(fd.as_fd())?);
+    into.record(Row::Sockets, subject, KIND, join_values([socket.family, socket.kind, socket.protocol]));
+    options::record(&socket, subject, around.container.side, into);
+    if socket.family == libc::AF_UNIX {
+        peers::record(&socket, subject, around.container, into)?;
+        record_unix(object, &socket, around, into)
+    } else if socket.is_tcp() {
+        record_tcp(&socket, subject, around.container.side, into)
+    } else if socket.is_ip() {
+        multicast::record(&socket, subject, &around.groups, into);
+        record_addresses(addresses(&socket), subject, into);
+        Ok(())
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether the snapshot records a descriptor as a non-listening TCP socket.
+pub(in crate::verify) fn was_connection(had: &Snapshot, subject: FactSubject) -> bool {
+    let is_tcp = |kind: &str| {
+        [libc::AF_INET, libc::AF_INET6]
+            .iter()
+            .any(|family| kind == join_values([*family, libc::SOCK_STREAM, libc::IPPROTO_TCP]))
+    };
+    had.value(Row::Sockets, subject, KIND).is_some_and(is_tcp)
+        && had.value(Row::Sockets, subject, BACKLOG).is_none()
+}
+
+fn record_unix(
+    object: &OpenObject,
+    socket: &Socket<'_>,
+    around: &ObjectContext<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let subject = object.holder.subject();
+    let Some(known) = around.unix.get(&object.stat.st_ino) else { return Ok(()) };
+    if let Some(peer) = known.peer.and_then(|peer| around.sockets.get(&peer)) {
+        into.record(Row::Sockets, subject, "the descriptor at the other end", peer);
+    }
+    // An accepted connection loses its listener's address, as documented in the compatibility table.
+    if let Some(name) =
+        known.name.as_ref().filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
+    {
+        into.record(Row::Sockets, subject, "the address", name.escape_debug());
+        socket_files::record(socket.fd, subject, around.container.init, into);
+    }
+    if socket.listens {
+        into.record(Row::Sockets, subject, BACKLOG, known.backlog);
+        // The agent freezes when no client is waiting to be accepted. If one slipped in, the server would see
+        // it as root, so record a fact that the target can't match.
+        if !known.waiting.is_empty() && around.container.side == Side::Source {
+            into.record(Row::Peers, subject, "the user of a client that waits to be accepted", "known");
+        }
+        return Ok(());
+    }
+    // Poll as well, because an empty datagram has no bytes to count.
+    record_events(socket, &[INPUT], subject, into)?;
+    record_unread(socket, subject, into)
+}
+
+fn record_tcp(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut Snapshot) -> io::Result<()> {
+    let mut info = [0; INFO_BYTES];
+    socket::get(socket.fd, (libc::IPPROTO_TCP, libc::TCP_INFO), &mut info)?;
+    let (own, peer) = addresses(socket);
+    let is_local = own.zip(peer).is_some_and(|(own, peer)| is_within_task(own, peer));
+    match info[0] {
+        _ if socket.listens => {
+            record_addresses((own, None), subject, into);
+            into.record(Row::Sockets, subject, BACKLOG, u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]));
+        }
+        // On a connection within the task, data may keep flowing while the processes are frozen.
+        ESTABLISHED if is_local => {
+            record_addresses((own, peer), subject, into);
+            record_events(socket, &[URGENT], subject, into)?;
+        }
+        CLOSED if ioctl_fionread(socket.fd)? == 0 => record_events(socket, &[ERROR], subject, into)?,
+        ESTABLISHED | CLOSE_WAIT if !is_local => {
+            record_addresses((own, peer), subject, into);
+            into.record(
+                Row::Queues,
+                subject,
+                "the number of unconfirmed bytes",
+                unacknowledged_bytes(socket.fd)?,
+            );
+            record_unread(socket, subject, into)?;
+        }
+        // The kernel keeps advancing a connection that is opening or closing, so the source records nothing
+        // about it.
+        _ if side == Side::Target => record_addresses((own, peer), subject, into),
+        _ => {}
+    }
+    Ok(())
+}
+
+fn addresses(socket: &Socket<'_>) -> (Option<SocketAddr>, Option<SocketAddr>) {
+    let (own, peer) = (getsockname(socket.fd).ok(), getpeername(socket.fd).ok().flatten());
+    [own, peer].map(|address| address?.try_into().ok()).into()
+}
+
+fn record_addresses(
+    (own, peer): (Option<SocketAddr>, Option<SocketAddr>),
+    subject: FactSubject,
+    into: &mut Snapshot,
+) {
+    for (name, address) in [("the address", own), ("the address at the other end", peer)] {
+        address.iter().for_each(|address| into.record(Row::Sockets, subject, name, address));
+    }
+}
+
+fn record_unread(socket: &Socket<'_>, subject: FactSubject, into: &mut Snapshot) -> io::Result<()> {
+    into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(socket.fd)?);
+    record_events(socket, &[URGENT, END], subject, into)
+}
+
+fn record_events(
+    socket: &Socket<'_>,
+    wanted: &[(PollFlags, &str)],
+    subject: FactSubject,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let found = events(socket.fd, wanted.iter().map(|event| event.0).collect(), Duration::ZERO)?;
+    wanted
+        .iter()
+        .filter(|event| found.contains(event.0))
+        .for_each(|event| into.record(Row::Queues, subject, event.1, "there"));
+    Ok(())
+}

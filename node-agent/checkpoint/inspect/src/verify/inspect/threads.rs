@@ -1,0 +1,161 @@
+//! Records per-thread state, and the process-wide fields of `/proc/PID/status` (proc_pid_status(5)).
+
+use std::io;
+
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_getaffinity};
+
+use crate::verify::Row;
+use crate::verify::container::{Container, Fields, IdMap, ProcDir, Process, Side};
+use crate::verify::snapshot::{FactSubject, NAME, Snapshot, join_values};
+use checkpoint_process::sys::sched;
+
+pub(in crate::verify) const CPU_AFFINITY: &str = "the set of processors";
+pub(in crate::verify) const IO_PRIORITY: &str = "the I/O priority";
+pub(in crate::verify) const TIMER_SLACK: &str = "timerslack_ns";
+
+/// The default timer slack of a thread.
+const DEFAULT_TIMER_SLACK_NS: &str = "50000";
+
+/// The `status` fields that are compared verbatim for each thread. The next list holds those for each
+/// process.
+const THREAD_FIELDS: [(Row, &str); 8] = [
+    (Row::Capabilities, "CapInh"),
+    (Row::Capabilities, "CapPrm"),
+    (Row::Capabilities, "CapEff"),
+    (Row::Capabilities, "CapBnd"),
+    (Row::Capabilities, "CapAmb"),
+    (Row::Sandbox, "NoNewPrivs"),
+    (Row::Sandbox, "Seccomp"),
+    (Row::Sandbox, "Seccomp_filters"),
+];
+const PROCESS_FIELDS: [(Row, &str); 4] = [
+    (Row::Processes, "Threads"),
+    (Row::Directories, "Umask"),
+    (Row::Signals, "SigIgn"),
+    (Row::Signals, "SigCgt"),
+];
+
+/// System calls during which a thread shows the call's temporary signal mask instead of its own. 333 is
+/// `io_pgetevents`.
+const SIGMASK_SYSCALLS: [i64; 6] = [
+    libc::SYS_pselect6,
+    libc::SYS_ppoll,
+    libc::SYS_epoll_pwait,
+    libc::SYS_epoll_pwait2,
+    libc::SYS_rt_sigsuspend,
+    333,
+];
+
+pub(super) fn record(
+    container: &Container,
+    process: Process,
+    dir: &ProcDir,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let all_cpus = sched_getaffinity(None)?;
+    for tid in dir.subdir("task")?.numeric_entries()? {
+        let dir = ProcDir::of(tid)?;
+        let text = dir.read("status")?;
+        let status = Fields::of(&text);
+        if tid == process.pid {
+            record_process(container, FactSubject::Process(process.id), &status, into)?;
+            record_dumpable(container, FactSubject::Process(process.id), (&dir, &status), into)?;
+        }
+        let subject = FactSubject::Thread(process.id, status.innermost("NSpid"));
+        record_status(container, subject, &status, into)?;
+        if container.side == Side::Target || !is_in_sigmask_syscall(&dir)? {
+            into.record(Row::Signals, subject, "SigBlk", status.get("SigBlk"));
+        }
+        let cpus = sched_getaffinity(Pid::from_raw(tid))?;
+        if container.side == Side::Target || cpus != all_cpus {
+            into.record(Row::Tuning, subject, CPU_AFFINITY, join_values(members(&cpus)));
+        }
+        record_scheduling(tid, subject, &dir, into)?;
+    }
+    Ok(())
+}
+
+fn record_process(
+    container: &Container,
+    subject: FactSubject,
+    status: &Fields<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    PROCESS_FIELDS.iter().for_each(|&(row, name)| into.record(row, subject, name, status.get(name)));
+    into.record(
+        Row::Processes,
+        subject,
+        "the parent",
+        container.id_of(status.innermost("PPid").cast_signed()),
+    );
+    into.record(Row::Processes, subject, "the process group", status.innermost("NSpgid"));
+    into.record(Row::Processes, subject, "the session", status.innermost("NSsid"));
+    record_pending_signals(subject, status.bits("ShdPnd")?, into);
+    Ok(())
+}
+
+/// Records whether a process is dumpable. Files in `/proc/PID` belong to the process's user if it is, and to
+/// root otherwise, so the flag can't be determined for root.
+fn record_dumpable(
+    container: &Container,
+    subject: FactSubject,
+    (dir, status): (&ProcDir, &Fields<'_>),
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let effective = status.get("Uid").split('\t').nth(1).and_then(|id| id.parse().ok());
+    if let Some(user) = effective.filter(|user| container.users.inside(*user) != 0) {
+        into.record(Row::Credentials, subject, "dumpable", dir.stat("status")?.st_uid == user);
+    }
+    Ok(())
+}
+
+fn record_status(
+    container: &Container,
+    subject: FactSubject,
+    status: &Fields<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    into.record(Row::Names, subject, NAME, status.get("Name").escape_debug());
+    THREAD_FIELDS.iter().for_each(|&(row, name)| into.record(row, subject, name, status.get(name)));
+    for (name, map) in [("Uid", &container.users), ("Gid", &container.groups), ("Groups", &container.groups)]
+    {
+        into.record(Row::Credentials, subject, name, inside(status.get(name), map));
+    }
+    record_pending_signals(subject, status.bits("SigPnd")?, into);
+    Ok(())
+}
+
+fn inside(ids: &str, map: &IdMap) -> String {
+    join_values(ids.split_ascii_whitespace().filter_map(|id| id.parse().ok()).map(|id| map.inside(id)))
+}
+
+/// Records each pending signal as a separate fact, because timers may add more. Skips `SIGSTOP`, which CRIU
+/// turns into a stopped state.
+fn record_pending_signals(subject: FactSubject, pending: u64, into: &mut Snapshot) {
+    for signal in (1..=64).filter(|signal| pending >> (signal - 1) & 1 == 1 && *signal != libc::SIGSTOP) {
+        into.record(Row::Signals, subject, format_args!("signal {signal}"), "pending");
+    }
+}
+
+fn is_in_sigmask_syscall(dir: &ProcDir) -> io::Result<bool> {
+    let call = dir.read("syscall")?.split(' ').next().and_then(|number| number.parse().ok());
+    Ok(call.is_none_or(|call| SIGMASK_SYSCALLS.contains(&call)))
+}
+
+fn members(set: &CpuSet) -> impl Iterator<Item = usize> {
+    (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).take(set.count() as usize)
+}
+
+fn record_scheduling(tid: i32, subject: FactSubject, dir: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
+    into.record(Row::Scheduling, subject, "the policy", sched::policy(tid)?);
+    into.record(Row::Scheduling, subject, "nice", rustix::process::getpriority_process(Pid::from_raw(tid))?);
+    if let Some(priority) = sched::io_priority(tid)? {
+        into.record(Row::Tuning, subject, IO_PRIORITY, priority);
+    }
+    let slack = dir.read(TIMER_SLACK)?;
+    if slack.trim() != DEFAULT_TIMER_SLACK_NS {
+        into.record(Row::Tuning, subject, TIMER_SLACK, slack.trim());
+    }
+    Ok(())
+}

@@ -1,0 +1,251 @@
+//! Reapplies state that CRIU loses to a restored container, from outside the container.
+//!
+//! A failure to reapply a fact isn't fatal by itself. The subsequent comparison detects what is still missing
+//! and reports the failure as the cause.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileExt, fchown};
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, Gid, Mode, OFlags, Uid, chownat, fchmod, fcntl_getfl, fcntl_setfl, fstat, fstatfs, inotify,
+    readlinkat, symlinkat, unlinkat,
+};
+use rustix::io::ioctl_fionread;
+use rustix::net::{connect, connect_unspec, getsockname};
+use rustix::process::Pid;
+use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
+
+use super::container::{Container, Fields, ProcDir, on_own_thread};
+use super::inspect::namespaces::{LINK, directory};
+use super::inspect::process::{COREDUMP_FILTER, LIMITS};
+use super::inspect::sockets::ERROR;
+use super::inspect::threads::{CPU_AFFINITY, IO_PRIORITY, TIMER_SLACK};
+use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
+use super::{Row, ipc, multicast, options, timers};
+use checkpoint_process::inject::inject_syscalls;
+use checkpoint_process::sys::sched;
+
+/// The first error from reapplying state, per category and subject.
+pub(super) type ReapplyErrors = BTreeMap<(Row, FactSubject), io::Error>;
+
+/// The capabilities needed to modify the container's processes. All others are dropped, so that the kernel
+/// refuses operations reserved for the host's root, such as raising a limit or loading a module.
+const REQUIRED_CAPABILITIES: CapabilitySet = CapabilitySet::SYS_PTRACE
+    .union(CapabilitySet::SYS_NICE)
+    .union(CapabilitySet::DAC_OVERRIDE)
+    .union(CapabilitySet::CHOWN)
+    .union(CapabilitySet::FOWNER);
+
+/// File system magic numbers of sockfs and pipefs (statfs(2)).
+const SOCKET_AND_PIPE_MAGICS: [i64; 2] = [0x534f_434b, 0x5049_5045];
+
+/// The size of an inotify event without a name.
+const EVENT_BYTES: u64 = 16;
+
+/// Caps the resource limits in a snapshot at this process's hard limits, which no container on this node may
+/// exceed.
+pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
+    for fact in had.take(Row::Limits).facts(Row::Limits) {
+        let own = resource(&fact).and_then(|resource| sched::limit(0, resource, None));
+        if let (Ok([_, most]), Ok(limits)) = (own, fact.numbers::<u64, 2>()) {
+            had.record(
+                Row::Limits,
+                fact.subject,
+                fact.name,
+                join_values(limits.map(|limit| limit.min(most))),
+            );
+        }
+    }
+    had
+}
+
+/// Makes each process restore the personality that `setarch` gave it. Call this in CRIU's `post-restore`
+/// hook.
+pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io::Result<()> {
+    /// `PER_LINUX32` and `UNAME26`, the only personality bits that the seccomp filter allows.
+    const ALLOWED: u64 = 0x2_0008;
+    for fact in had.facts(Row::Scheduling).filter(|fact| fact.name == "personality") {
+        let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
+        if wanted != 0 {
+            let set = inject_syscalls(container.pid_of(fact.subject)?, |visit| {
+                visit.syscall(libc::SYS_personality, [wanted, 0, 0, 0, 0, 0])
+            });
+            set.map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn reapply_all(
+    had: &Snapshot,
+    container: &Container,
+    scratch: &Path,
+) -> io::Result<ReapplyErrors> {
+    on_own_thread(|| {
+        ipc::enter(container.init)?;
+        let mut own = capabilities(None)?;
+        own.effective &= REQUIRED_CAPABILITIES;
+        set_capabilities(None, own)?;
+        let mut reach = SubjectResolver { container, open: None, threads: BTreeMap::new() };
+        let mut failures = ReapplyErrors::new();
+        let mut each = |row, carry: &mut dyn FnMut(&Fact<'_>) -> io::Result<()>| {
+            for fact in had.facts(row) {
+                if let Err(cause) = carry(&fact) {
+                    failures.entry((row, fact.subject)).or_insert(cause);
+                }
+            }
+        };
+        each(Row::Limits, &mut |fact| limit(container.pid_of(fact.subject)?, fact));
+        each(Row::Tuning, &mut |fact| tune(reach.thread(fact.subject)?, fact));
+        each(Row::Timers, &mut |fact| match timers::can_reapply(fact) {
+            true => timers::reapply(reach.descriptor(fact.subject)?, fact),
+            false => Ok(()),
+        });
+        each(Row::Queues, &mut |fact| match fact.name == ERROR.1 {
+            true => reset(reach.descriptor(fact.subject)?),
+            false => Ok(()),
+        });
+        each(Row::Namespaces, &mut |fact| restore_dev_symlink(container.init, fact).and(ipc::reapply(fact)));
+        each(Row::Owners, &mut |fact| restore_owner(reach.descriptor(fact.subject)?, fact, container));
+        each(Row::SocketOptions, &mut |fact| options::reapply(reach.descriptor(fact.subject)?.as_fd(), fact));
+        each(Row::Multicast, &mut |fact| multicast::reapply(reach.descriptor(fact.subject)?.as_fd(), fact));
+        // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so drain all
+        // before overflowing any.
+        each(Row::UnreadEvents, &mut |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
+        each(Row::UnreadEvents, &mut |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
+        Ok(failures)
+    })
+}
+
+/// Resolves the subjects of facts to descriptors and threads. Caches the last descriptor, because facts about
+/// one subject are consecutive.
+struct SubjectResolver<'a> {
+    container: &'a Container,
+    open: Option<(FactSubject, OwnedFd)>,
+    threads: BTreeMap<u32, i32>,
+}
+
+impl SubjectResolver<'_> {
+    fn descriptor(&mut self, subject: FactSubject) -> io::Result<&OwnedFd> {
+        let known = self.open.take().filter(|open| open.0 == subject);
+        let open = known.map_or_else(|| self.container.fetch(subject).map(|fd| (subject, fd)), Ok)?;
+        Ok(&self.open.insert(open).1)
+    }
+
+    /// Returns the host TID of a thread or process.
+    fn thread(&mut self, subject: FactSubject) -> io::Result<i32> {
+        let pid = self.container.pid_of(subject)?;
+        let FactSubject::Thread(process, thread) = subject else { return Ok(pid) };
+        if !self.threads.contains_key(&process) {
+            for tid in ProcDir::of(pid)?.subdir("task")?.numeric_entries()? {
+                self.threads.insert(Fields::of(&ProcDir::of(tid)?.read("status")?).innermost("NSpid"), tid);
+            }
+        }
+        self.threads.get(&thread).copied().ok_or_else(|| io::Error::other("thread not found"))
+    }
+}
+
+fn resource(fact: &Fact<'_>) -> io::Result<u32> {
+    (0..).zip(LIMITS).find(|limit| limit.1 == fact.name).map(|limit| limit.0).ok_or_else(|| fact.malformed())
+}
+
+/// Reapplies a resource limit. CRIU sets neither the soft nor the hard limit if the hard limit exceeds this
+/// node's.
+fn limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
+    sched::limit(pid, resource(fact)?, Some(fact.numbers()?)).map(drop)
+}
+
+fn tune(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
+    match fact.name {
+        CPU_AFFINITY => {
+            let mut set = CpuSet::new();
+            fact.list()?
+                .into_iter()
+                .filter(|number| *number < CpuSet::MAX_CPU)
+                .for_each(|number| set.set(number));
+            Ok(sched_setaffinity(Pid::from_raw(tid), &set)?)
+        }
+        IO_PRIORITY => sched::set_io_priority(tid, fact.numbers::<_, 1>()?[0]),
+        TIMER_SLACK => fs::write(format!("/proc/{tid}/{TIMER_SLACK}"), fact.value),
+        COREDUMP_FILTER => fs::write(format!("/proc/{tid}/{COREDUMP_FILTER}"), format!("0x{}", fact.value)),
+        _ => Err(fact.malformed()),
+    }
+}
+
+/// Restores the owner and mode of a socket or pipe. CRIU creates sockets as root, and only sockets with the
+/// same owner can share a port (`SO_REUSEPORT`).
+fn restore_owner(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Result<()> {
+    if !SOCKET_AND_PIPE_MAGICS.contains(&fstatfs(fd)?.f_type) {
+        return Ok(());
+    }
+    let [user, group, mode] = fact.numbers()?;
+    fchown(fd, container.users.outside(user), container.groups.outside(group))?;
+    Ok(fchmod(fd, Mode::from_raw_mode(mode & 0o777))?)
+}
+
+/// Recreates a symlink that the application created in `/dev`, as entrypoints do for `/dev/log`.
+fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
+    let name = fact.name.strip_prefix("/dev/").filter(|name| !name.contains('/'));
+    let Some((name, target)) = name.zip(fact.value.strip_prefix(LINK)) else { return Ok(()) };
+    let dev = directory(init, "/dev")?;
+    match readlinkat(&dev, name, []) {
+        Ok(present) if present.as_bytes() == target.as_bytes() => return Ok(()),
+        Err(rustix::io::Errno::NOENT) => {}
+        _replaced => unlinkat(&dev, name, AtFlags::empty())?,
+    }
+    symlinkat(target, &dev, name)?;
+    let owner = fstat(&dev)?;
+    let (user, group) = (Uid::from_raw(owner.st_uid), Gid::from_raw(owner.st_gid));
+    Ok(chownat(&dev, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Sets `ECONNRESET` as the pending error of a closed TCP socket. Without an error, a broken connection would
+/// look cleanly closed and a refused one would look established.
+///
+/// The kernel sets this error when a connection attempt is aborted, so this function connects to port 0,
+/// where nothing listens, and disconnects.
+fn reset(socket: &OwnedFd) -> io::Result<()> {
+    let mut nobody = SocketAddr::try_from(getsockname(socket)?)?;
+    nobody.set_port(0);
+    if nobody.is_ipv4() {
+        nobody.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let flags = fcntl_getfl(socket)?;
+    fcntl_setfl(socket, flags | OFlags::NONBLOCK)?;
+    let _in_progress = connect_unspec(socket).and_then(|()| connect(socket, &nobody));
+    Ok(connect_unspec(socket).and(fcntl_setfl(socket, flags))?)
+}
+
+/// Leaves a single `IN_Q_OVERFLOW` event in an inotify queue, which tells the application that it missed
+/// events (inotify(7)).
+///
+/// Events can't be injected, so this function fills the queue until it overflows and then drains all earlier
+/// events.
+fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
+    if ioctl_fionread(queue)? > 0 {
+        return Ok(());
+    }
+    let room = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events")?;
+    let room: u64 = room.trim().parse().map_err(io::Error::other)?;
+    let path = scratch.join("overflow");
+    let file = File::create_new(&path)?;
+    let watch = inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
+    fs::remove_file(&path)?;
+    let watch = watch?;
+    // The kernel coalesces identical consecutive events, so alternate between writes and reads.
+    let filled =
+        (0..=room / 2).try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
+    inotify::remove_watch(queue, watch)?;
+    filled?;
+    read_all_but(EVENT_BYTES, queue)
+}
+
+fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
+    let before = ioctl_fionread(queue)?.saturating_sub(bytes);
+    io::copy(&mut queue.take(before), &mut io::sink()).map(drop)
+}

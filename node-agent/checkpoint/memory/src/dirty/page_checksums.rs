@@ -1,0 +1,103 @@
+//! Detects changed pages by checksum, for memory in which the kernel doesn't track writes.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::num::NonZeroUsize;
+use std::thread;
+
+use super::read::{PAGE, PageBatch, read_pages};
+use super::shared::{page_checksum, zero_page_checksum};
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// Checksums of the target's copies of one process's pages, keyed by address.
+#[derive(Debug, Default)]
+pub(super) struct PageChecksums(BTreeMap<u64, u64>);
+
+impl PageChecksums {
+    /// Records the checksums of pages that were sent to the target.
+    pub(super) fn record_sent<'a>(&mut self, pages: impl Iterator<Item = (u64, &'a [u8])>) {
+        self.0.extend(pages.map(|(address, page)| (address, page_checksum(page))));
+    }
+
+    /// Records that `pages` are zero (absent) on the target.
+    pub(super) fn record_zero(&mut self, pages: &Ranges) {
+        self.0.extend(addresses(pages).map(|address| (address, zero_page_checksum())));
+    }
+
+    /// Returns those of `pages` that differ from the target's copy. Drops the checksums of addresses outside
+    /// `pages`.
+    pub(super) fn changed(&mut self, pid: i32, pages: &Ranges) -> Ranges {
+        self.0.retain(|address, _| pages.contains(*address));
+        if pages.is_empty() {
+            return Ranges::new();
+        }
+        // The container may be frozen during the comparison, so use all CPUs.
+        let workers = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let spans: Vec<Span> = pages.iter().collect();
+        let same = thread::scope(|scope| {
+            let parts = spans.chunks(spans.len().div_ceil(workers).max(1));
+            let same = |part: &[Span]| self.unchanged(pid, &part.iter().copied().collect());
+            let parts: Vec<_> = parts.map(|part| scope.spawn(move || same(part))).collect();
+            // If a thread fails, its pages count as changed.
+            let parts = parts.into_iter().filter_map(|part| part.join().ok());
+            parts.fold(Ranges::new(), |all, part| all.union(&part))
+        });
+        pages.subtract(&same)
+    }
+
+    /// Returns those of `pages` that match the target's copy.
+    fn unchanged(&self, pid: i32, pages: &Ranges) -> Ranges {
+        let mut same = Ranges::new();
+        let mut compare = |address: u64, content: u64| {
+            if self.0.get(&address) == Some(&content) {
+                same.insert(Span { start: address, end: address + PAGE_BYTES });
+            }
+        };
+        let mut take = |batch: PageBatch<'_>| {
+            batch.pages().for_each(|(address, page)| compare(address, page_checksum(page)));
+            Ok::<(), Infallible>(())
+        };
+        // If the process has exited, the next scan omits it.
+        if let Ok(read) = read_pages(pid, pages, &Ranges::new(), &mut take) {
+            addresses(&read.zero).for_each(|address| compare(address, zero_page_checksum()));
+        }
+        same
+    }
+}
+
+fn addresses(pages: &Ranges) -> impl Iterator<Item = u64> {
+    pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(number: u64) -> Ranges {
+        Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])
+    }
+
+    /// A device can write to a page without marking it dirty, so only the content reveals the change.
+    #[test]
+    fn detects_changes_by_checksum() {
+        let mut memory = vec![0_u8; 4 * PAGE];
+        let begin = memory.as_ptr().addr().next_multiple_of(PAGE);
+        let offset = begin - memory.as_ptr().addr();
+        let here = |number: usize| page((begin / PAGE + number) as u64);
+        let all = here(0).union(&here(1)).union(&here(2));
+        let (mut sums, own) = (PageChecksums::default(), std::process::id().cast_signed());
+        memory[offset] = 1;
+        memory[offset + PAGE] = 2;
+        assert_eq!(sums.changed(own, &all), all, "the target has no pages yet");
+        let mut send = |batch: PageBatch<'_>| {
+            sums.record_sent(batch.pages());
+            Ok::<(), Infallible>(())
+        };
+        read_pages(own, &all, &Ranges::new(), &mut send).unwrap();
+        sums.record_zero(&here(2));
+        assert_eq!(sums.changed(own, &all), Ranges::new());
+        memory[offset + PAGE] = 3;
+        memory[offset + 2 * PAGE] = 1;
+        assert_eq!(sums.changed(own, &all), here(1).union(&here(2)));
+    }
+}

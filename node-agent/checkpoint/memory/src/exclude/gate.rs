@@ -1,0 +1,64 @@
+//! Pauses CRIU at a precise point of a dump by blocking its open of a marker file, the gate.
+//!
+//! CRIU looks for the images of an earlier dump under the name `parent`, after reading the seccomp filters of
+//! all threads and before reading any memory. A fanotify(7) permission event blocks that open until we allow
+//! it. If this process exits, the kernel lets CRIU continue.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+
+use nix::sys::fanotify::{
+    EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
+};
+use rustix::event::{PollFd, PollFlags, poll};
+
+/// File name under which CRIU looks for the images of a parent dump.
+const PARENT_DUMP_NAME: &str = "parent";
+
+/// A marker file that blocks CRIU's open until it is explicitly allowed. The file is removed on drop.
+pub(super) struct Gate {
+    events: Fanotify,
+    path: PathBuf,
+}
+
+impl Gate {
+    /// Creates the gate file in CRIU's image directory.
+    pub(super) fn create(images: &Path) -> io::Result<Self> {
+        let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK;
+        let events = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
+        let gate = Self { events, path: images.join(PARENT_DUMP_NAME) };
+        let file = File::create_new(&gate.path)?;
+        gate.events.mark(MarkFlags::FAN_MARK_ADD, MaskFlags::FAN_OPEN_PERM, &file, None::<&Path>)?;
+        Ok(gate)
+    }
+
+    /// Waits until CRIU tries to open the gate file. Returns `None` if CRIU exits first.
+    pub(super) fn wait(&self, criu: BorrowedFd<'_>) -> io::Result<Option<FanotifyEvent>> {
+        loop {
+            let mut either =
+                [PollFd::new(&self.events, PollFlags::IN), PollFd::from_borrowed_fd(criu, PollFlags::IN)];
+            match poll(&mut either, None) {
+                Ok(_) if either[0].revents().is_empty() => return Ok(None),
+                Ok(_) => return Ok(self.events.read_events()?.pop()),
+                Err(rustix::io::Errno::INTR) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+    }
+
+    /// Allows CRIU's pending open of the gate file.
+    pub(super) fn allow(&self, event: &FanotifyEvent) -> io::Result<()> {
+        let waiting = event.fd().ok_or(io::ErrorKind::NotFound)?;
+        Ok(self.events.write_response(FanotifyResponse::new(waiting.as_fd(), Response::FAN_ALLOW))?)
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        // Remove the file, or CRIU would also look for parent pages there. If the directory is gone, so is
+        // the file.
+        let _gone = fs::remove_file(&self.path);
+    }
+}

@@ -1,0 +1,216 @@
+//! The seccomp supervisor thread that emulates CRIU's intercepted syscalls.
+
+use checkpoint_process::{bounded, vmas};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{io, thread};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use super::emulate::{is_dump_scan, read_excluding, scan_excluding};
+use super::gate::Gate;
+use super::{ExcludedMemory, filter};
+use crate::dirty::maps;
+use checkpoint_process::inject::{InjectError, InjectionSession};
+use checkpoint_process::ranges::{Ranges, Span};
+use checkpoint_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
+use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan};
+
+/// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
+const PAGEMAP_READ_BYTES_MAX: u64 = 64 << 20;
+
+/// Excludes the memory ranges `excluded` from a dump until CRIU exits. CRIU must be running as process `criu`,
+/// dumping to `images`, and waiting for a hook reply. The returned flag is set once the exclusion is active.
+pub fn exclude_memory(
+    criu: i32,
+    images: &Path,
+    excluded: ExcludedMemory,
+) -> Result<Arc<AtomicBool>, InjectError> {
+    let active = Arc::new(AtomicBool::new(false));
+    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps the memory
+    // too. That is slow but harmless.
+    let Ok(gate) = Gate::create(images) else { return Ok(active) };
+    let (session, criu) = (InjectionSession::open(criu)?, SupervisedCriu::new(criu)?);
+    let active_flag = Arc::clone(&active);
+    let run = move || {
+        // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
+        if let Ok(listener) = filter::install_at(gate, session, criu.process.as_fd()) {
+            active_flag.store(true, Ordering::Relaxed);
+            let segments = segments(&excluded);
+            Supervisor { criu, listener, excluded, segments }.run();
+        }
+    };
+    thread::Builder::new().name("withhold".to_owned()).spawn(run).map_err(InjectError::Thread)?;
+    Ok(active)
+}
+
+/// The CRIU process whose syscalls are intercepted.
+struct SupervisedCriu {
+    pid: i32,
+    process: OwnedFd,
+    memory: File,
+}
+
+struct Supervisor {
+    criu: SupervisedCriu,
+    listener: OwnedFd,
+    excluded: ExcludedMemory,
+    /// Inodes of the excluded shared memory segments.
+    segments: BTreeSet<u64>,
+}
+
+/// Returns the inodes of the shared memory segments that are excluded in any process.
+fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
+    let of = |(pid, ranges): (&i32, &Ranges)| {
+        // If a process's mappings cannot be read, CRIU dumps its shared memory too.
+        let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+        let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
+        ours.map(|segment| segment.inode).collect::<Vec<_>>()
+    };
+    excluded.iter().flat_map(of).collect()
+}
+
+impl SupervisedCriu {
+    fn new(pid: i32) -> Result<Self, InjectError> {
+        let failed =
+            |cause: io::Error| InjectError::Trace { pid, operation: "open CRIU's pidfd and memory", cause };
+        let process = Pid::from_raw(pid)
+            .ok_or(rustix::io::Errno::SRCH)
+            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
+            .map_err(|errno| failed(errno.into()))?;
+        let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
+        Ok(Self { pid, process, memory: memory.map_err(failed)? })
+    }
+}
+
+impl Supervisor {
+    /// Handles seccomp notifications until CRIU and all its children have exited.
+    fn run(&self) {
+        notify::enable_sync_wake_up(self.listener.as_fd());
+        while self.wait_for_notification() {
+            // An interrupted syscall can no longer be received or replied to.
+            if let Ok(call) = notify::receive(self.listener.as_fd()) {
+                let reply = self.handle(&call).unwrap_or(SyscallReply::Continue);
+                let _gone = notify::reply(self.listener.as_fd(), &call, reply);
+            }
+        }
+    }
+
+    fn wait_for_notification(&self) -> bool {
+        let mut watched = [PollFd::new(&self.listener, PollFlags::IN)];
+        loop {
+            match poll(&mut watched, None) {
+                Ok(_) => return watched[0].revents().contains(PollFlags::IN),
+                Err(rustix::io::Errno::INTR) => {}
+                Err(_) => return false,
+            }
+        }
+    }
+
+    /// Computes the reply to an intercepted syscall. On error, the caller passes the syscall to the kernel.
+    fn handle(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
+        match i64::from(call.number) {
+            libc::SYS_openat => return self.handle_open(call),
+            libc::SYS_lseek => return self.handle_seek(call),
+            _ => {}
+        }
+        let Some((pagemap, excluded)) = self.target_pagemap(call)? else { return Ok(SyscallReply::Continue) };
+        if i64::from(call.number) == libc::SYS_ioctl {
+            self.handle_scan(call, &pagemap, excluded)
+        } else {
+            self.handle_read(call, &pagemap, excluded)
+        }
+    }
+
+    /// Handles CRIU opening the `smaps` of a process with excluded memory: substitutes a file without the
+    /// statistics that make the kernel walk every page.
+    fn handle_open(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
+        let [dir, path, ..] = call.arguments;
+        let mut name = [0; filter::SMAPS_NAME.len()];
+        self.criu.memory.read_exact_at(&mut name, path)?;
+        if call.pid != self.criu.pid || name != filter::SMAPS_NAME {
+            return Ok(SyscallReply::Continue);
+        }
+        let dir = fs::read_link(format!("/proc/{}/fd/{dir}", self.criu.pid))?;
+        let pid = dir.file_name().and_then(|name| name.to_str()?.parse().ok());
+        let Some(pid) = pid.filter(|pid| self.excluded.contains_key(pid)) else {
+            return Ok(SyscallReply::Continue);
+        };
+        let file = rustix::fs::memfd_create("smaps", rustix::fs::MemfdFlags::CLOEXEC)?;
+        File::from(file.try_clone()?).write_all_at(vmas::smaps(pid)?.as_bytes(), 0)?;
+        notify::reply_with_fd(self.listener.as_fd(), call, file.as_fd()).map(|()| SyscallReply::AlreadySent)
+    }
+
+    /// Handles `SEEK_DATA` by reporting that excluded shared memory has no data. For System V shared memory,
+    /// the caller is a child of CRIU.
+    fn handle_seek(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
+        let subject = fs::metadata(format!("/proc/{}/fd/{}", call.pid, call.arguments[0]))?;
+        let is_excluded = self.segments.contains(&subject.ino()) && maps::is_shared_memory(subject.dev());
+        Ok(if is_excluded { SyscallReply::Returns(-i64::from(libc::ENXIO)) } else { SyscallReply::Continue })
+    }
+
+    /// Returns the pagemap that a syscall targets and the excluded ranges of that pagemap's process.
+    fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<(OwnedFd, &Ranges)>> {
+        // CRIU's forked helpers inherit the filter but have their own descriptor tables.
+        if call.pid != self.criu.pid {
+            return Ok(None);
+        }
+        let number = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
+        let path = fs::read_link(format!("/proc/{}/fd/{number}", self.criu.pid))?;
+        let pid =
+            path.to_str().and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
+        let Some(excluded) = pid.and_then(|pid: i32| self.excluded.get(&pid)) else { return Ok(None) };
+        Ok(Some((pidfd_getfd(self.criu.process.as_fd(), number, PidfdGetfdFlags::empty())?, excluded)))
+    }
+
+    fn handle_scan(
+        &self,
+        call: &InterceptedSyscall,
+        pagemap: &OwnedFd,
+        excluded: &Ranges,
+    ) -> io::Result<SyscallReply> {
+        let at = call.arguments[2];
+        let mut words = [0; 96];
+        self.criu.memory.read_exact_at(&mut words, at)?;
+        let mut scan = PagemapScan::decode(&words);
+        let span = Span { start: scan.start, end: scan.end };
+        if !is_dump_scan(&scan) || excluded.within(span).next().is_none() {
+            return Ok(SyscallReply::Continue);
+        }
+        let capacity = usize::try_from(scan.vec_len).map_err(io::Error::other)?;
+        let kernel = |span: Span, regions: &mut [PageRegion]| scan.run(pagemap.as_fd(), span, regions);
+        let (regions, walk_end) = scan_excluding(span, capacity, excluded, kernel)?;
+        scan.walk_end = walk_end;
+        self.write(call, scan.vec, &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>())?;
+        self.write(call, at, &scan.encode())?;
+        Ok(SyscallReply::Returns(regions.len() as i64))
+    }
+
+    fn handle_read(
+        &self,
+        call: &InterceptedSyscall,
+        pagemap: &OwnedFd,
+        excluded: &Ranges,
+    ) -> io::Result<SyscallReply> {
+        let [_, buffer, bytes, offset, ..] = call.arguments;
+        let bytes = usize::try_from(bytes.min(PAGEMAP_READ_BYTES_MAX)).map_err(io::Error::other)?;
+        let pagemap = File::from(pagemap.try_clone()?);
+        let entries = read_excluding(offset, bytes, excluded, |at, into| pagemap.read_exact_at(into, at))?;
+        self.write(call, buffer, &entries)?;
+        Ok(SyscallReply::Returns(bytes as i64))
+    }
+
+    /// Writes to CRIU's memory, provided that the intercepted syscall is still pending.
+    fn write(&self, call: &InterceptedSyscall, address: u64, bytes: &[u8]) -> io::Result<()> {
+        if !notify::is_waiting(self.listener.as_fd(), call) {
+            return Err(io::Error::other("the intercepted syscall is no longer pending"));
+        }
+        self.criu.memory.write_all_at(bytes, address)
+    }
+}

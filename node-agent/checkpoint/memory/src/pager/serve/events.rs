@@ -1,0 +1,114 @@
+//! Reads userfaultfd events: page faults, forks and changes to mappings.
+
+use std::io;
+use std::os::fd::AsFd;
+
+use nix::sys::resource::{UsageWho, getrusage};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+
+use checkpoint_process::ranges::Span;
+use checkpoint_process::sys::uffd::UffdEvent;
+
+use super::super::space::MappingChange;
+use super::{Client, FaultServer, PollTimeout, ServeError};
+
+/// Minimum number of address spaces before the pager checks for exited processes.
+pub(super) const PRUNE_THRESHOLD_MIN: usize = 32;
+
+/// Baseline allowance for the growth of the pager's memory, regardless of container size.
+const GROWTH_BYTES: u64 = 256 << 20;
+
+/// Returns the memory budget for a pager that starts now. In the worst case each missing page becomes its own
+/// extent, which takes less than 1/64 of the page size.
+pub(super) fn memory_budget(missing_bytes: u64) -> u64 {
+    peak_bytes() + GROWTH_BYTES + missing_bytes / 64
+}
+
+/// Returns the peak RSS of the current process.
+fn peak_bytes() -> u64 {
+    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss().unsigned_abs() << 10)
+}
+
+impl FaultServer<'_> {
+    /// Polls for and processes messages from the kernel, the shim and the agent, waiting up to `pause`.
+    pub(super) fn poll_events(&mut self, pause: PollTimeout) -> Result<(), ServeError> {
+        let wanted = |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
+        let clients = self.clients.iter();
+        let mut fds: Vec<PollFd<'_>> =
+            clients.map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), wanted(client))).collect();
+        fds.extend(self.fetcher.poll_fds());
+        let count = match poll(&mut fds, Some(&pause.time())) {
+            Ok(count) => count,
+            Err(Errno::INTR) => 0,
+            Err(errno) => return Err(ServeError::ReadEvents(errno.into())),
+        };
+        let clients = self.clients.len();
+        let is_ready = |at: &usize| self.clients[*at].stuck || !fds[*at].revents().is_empty();
+        let ready: Vec<usize> = (0..clients).filter(is_ready).collect();
+        drop(fds);
+        if count == 0 && pause == PollTimeout::Long {
+            // The pager is idle, so rescan the remaining pages from the start.
+            for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
+                (client.cursor, client.is_cursor_stale) = (0, false);
+            }
+        }
+        self.fetched = self.fetcher.receive(&self.store)?;
+        self.clients.iter_mut().for_each(|client| client.is_cursor_stale |= !self.fetched.is_empty());
+        ready.into_iter().try_for_each(|at| self.read(at))
+    }
+
+    /// Reads the userfaultfd events of one address space. If no file descriptor is free for a forked child,
+    /// the event stays unread and the parent blocks, until other processes exit or are completely filled.
+    fn read(&mut self, at: usize) -> Result<(), ServeError> {
+        let read = self.clients[at].uffd.read();
+        self.clients[at].stuck = read.as_ref().is_err_and(lacks_descriptor);
+        match read {
+            Ok(messages) => messages.into_iter().for_each(|message| self.handle_event(at, message)),
+            Err(_) if self.clients[at].stuck => {
+                self.needs_retry = true;
+                self.prune();
+            }
+            Err(cause) => return Err(ServeError::ReadEvents(cause)),
+        }
+        if peak_bytes() > self.budget_bytes { Err(ServeError::TooManyChanges) } else { Ok(()) }
+    }
+
+    fn handle_event(&mut self, at: usize, message: UffdEvent) {
+        let client = &mut self.clients[at];
+        client.is_cursor_stale |= matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
+        match message {
+            UffdEvent::Fault { address } => drop(client.faults.insert(address)),
+            UffdEvent::Removed(span) => client.space.apply(MappingChange::Removed(span)),
+            UffdEvent::Unmapped(span) => client.space.apply(MappingChange::Unmapped(span)),
+            UffdEvent::Remapped { from, to, bytes } => {
+                client
+                    .space
+                    .apply(MappingChange::Moved { from: Span { start: from, end: from + bytes }, to });
+            }
+            UffdEvent::Forked(uffd) => {
+                client.shares_store = true;
+                // Fill the child last, because most children call `exec` before their turn.
+                let (space, cursor, is_cursor_stale) =
+                    (client.space.clone(), client.cursor, client.is_cursor_stale);
+                self.clients.push(Client { cursor, is_cursor_stale, ..Client::new(uffd, space, true) });
+                if self.clients.len() >= self.prune_threshold {
+                    self.prune();
+                }
+            }
+        }
+    }
+
+    /// Marks the address spaces of exited processes as gone. The kernel sends no event for that, and each one
+    /// holds a file descriptor.
+    fn prune(&mut self) {
+        self.clients.iter_mut().for_each(|client| client.gone = client.gone || client.uffd.has_exited());
+        let alive = self.clients.iter().filter(|client| !client.gone).count();
+        // Doubling the threshold keeps the amortized cost per new process constant.
+        self.prune_threshold = self.clients.len().max(2 * alive).max(PRUNE_THRESHOLD_MIN);
+    }
+}
+
+fn lacks_descriptor(cause: &io::Error) -> bool {
+    matches!(cause.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}

@@ -1,0 +1,215 @@
+//! Multi-container tasks: how the exits and health of individual containers affect the task.
+
+use crate::backoff::{is_stable, restart_at_ms, should_restart};
+use crate::health::HealthStatus;
+use dray_model::spec::{RestartMode, RestartPolicy, Template};
+use dray_model::task::Exit;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// The exit of a sidecar or init container that terminated its task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExitCause {
+    /// Name of the container that exited.
+    pub container: String,
+    /// The container's exit status, which also becomes the task's.
+    pub exit: Exit,
+    /// Human-readable cause, if the exit status doesn't show it.
+    pub reason: Option<String>,
+}
+
+impl fmt::Display for ExitCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "container {}: {}",
+            self.container,
+            self.reason.clone().unwrap_or_else(|| describe_exit(&self.exit))
+        )
+    }
+}
+
+/// A container that has exited while its task keeps running. The container is not frozen or migrated; only
+/// this record and its logs migrate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExitedContainer {
+    pub exit: Exit,
+    /// The pending restart, or `None` if the container completed and won't be restarted.
+    pub restart: Option<SidecarBackoff>,
+}
+
+/// The restart backoff of an exited sidecar.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SidecarBackoff {
+    /// When the sidecar restarts, in Unix milliseconds.
+    pub until_ms: u64,
+    /// Number of consecutive exits without a stable run in between.
+    pub consecutive_exits: u32,
+    /// The health status that the sidecar contributes to its task during the backoff.
+    pub health: HealthStatus,
+}
+
+/// A sidecar's exit and the history needed to decide on its restart.
+#[derive(Debug, Clone)]
+pub struct SidecarExit {
+    /// The sidecar's name, its exit, and the reason if the exit doesn't show it.
+    pub cause: ExitCause,
+    /// Whether the sidecar was stopped because its probe failed.
+    pub failed_probe: bool,
+    /// How long the sidecar ran.
+    pub ran: Duration,
+    /// [`SidecarBackoff::consecutive_exits`] before this run.
+    pub earlier_exits: u32,
+}
+
+/// An action that a sidecar of a running task needs from the agent. The most urgent sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SidecarNeed {
+    /// The sidecar has reached its probe's failure threshold and must be stopped.
+    Stop,
+    /// The sidecar has exited and is due to restart at this time, in Unix milliseconds.
+    StartAt(u64),
+}
+
+/// Whether a task's containers restart individually. They don't if the policy limits retries, because that
+/// limit counts attempts of the whole task.
+pub fn restarts_separately(policy: &RestartPolicy) -> bool {
+    policy.mode != RestartMode::Never && policy.retries.is_none()
+}
+
+/// Whether the sidecars keep running after this exit of the main container. They can't if they share its PID
+/// namespace, which dies with its init process.
+pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) -> bool {
+    let policy = &template.restart;
+    !template.share_process_namespace
+        && restarts_separately(policy)
+        && should_restart(policy, exit, failed_probe)
+}
+
+/// Decides whether an exited sidecar is complete or restarts. Returns `None` if its exit terminates the task.
+pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
+    let (policy, exit) = (&template.restart, exited.cause.exit);
+    if !should_restart(policy, &exit, exited.failed_probe) {
+        return exit.success().then_some(ExitedContainer { exit, restart: None });
+    }
+    let consecutive_exits =
+        if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
+    let until_ms = restart_at_ms(policy, consecutive_exits, exit.at_ms);
+    // A single exit of a sidecar that has no ports must not remove the task from its service's endpoints.
+    let serves = template
+        .secondary_containers()
+        .any(|one| one.name == exited.cause.container && !one.ports.is_empty());
+    let health = if serves || exited.failed_probe || consecutive_exits > 1 {
+        let reason = exited.cause.reason.clone().unwrap_or_else(|| describe_exit(&exit));
+        HealthStatus::Unready { reason: format!("{reason}; waiting to restart") }
+    } else {
+        HealthStatus::Ready
+    };
+    let restart = SidecarBackoff { until_ms, consecutive_exits, health };
+    restarts_separately(policy).then_some(ExitedContainer { exit, restart: Some(restart) })
+}
+
+/// Returns a task's health: the status of its least healthy container, with that container's name in the
+/// reason.
+pub fn combined_health(containers: impl IntoIterator<Item = (String, HealthStatus)>) -> HealthStatus {
+    let named = |(name, health_status)| match health_status {
+        HealthStatus::Ready => None,
+        HealthStatus::Unready { reason } => {
+            Some(HealthStatus::Unready { reason: format!("container {name}: {reason}") })
+        }
+        HealthStatus::Unhealthy { reason } => {
+            Some(HealthStatus::Unhealthy { reason: format!("container {name}: {reason}") })
+        }
+    };
+    containers
+        .into_iter()
+        .filter_map(named)
+        .min_by_key(|health_status| !health_status.is_unhealthy())
+        .unwrap_or_default()
+}
+
+pub(crate) fn describe_exit(exit: &Exit) -> String {
+    match (exit.oom_killed, exit.signal) {
+        (true, _) if exit.node_oom => {
+            "OOM-killed: the node ran out of memory; set a memory request to protect the task".into()
+        }
+        (true, _) => "OOM-killed: the container reached its memory limit".into(),
+        (false, 0) => format!("exited with code {}", exit.code),
+        (false, signal) => format!("killed by signal {signal}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn template(restart: &serde_json::Value) -> Template {
+        let server = json!({"name": "server", "image": "x", "ports": [{"port": 80}]});
+        let containers = json!([{"name": "main", "image": "x"}, {"name": "worker", "image": "x"}, server]);
+        serde_json::from_value(json!({"restart": restart, "containers": containers})).unwrap()
+    }
+
+    fn exited(container: &str, code: i32) -> SidecarExit {
+        let exit = Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
+        let cause = ExitCause { container: container.into(), exit, reason: None };
+        SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits: 0 }
+    }
+
+    #[test]
+    fn restart_policy_decides_effect_of_exit() {
+        for (restart, sidecar, survive) in [
+            (json!({"mode": "always"}), ["restarts", "restarts"], [true, true]),
+            (json!({"mode": "onFailure"}), ["is done", "restarts"], [false, true]),
+            (json!({"mode": "onFailure", "retries": 3}), ["is done", "ends the task"], [false, false]),
+            (json!({"mode": "never"}), ["is done", "ends the task"], [false, false]),
+        ] {
+            let (template, exits) = (template(&restart), [0, 1].map(|code| exited("worker", code)));
+            let outcome = |exited| match after_exit(&template, exited) {
+                Some(ExitedContainer { restart: Some(_), .. }) => "restarts",
+                Some(ExitedContainer { restart: None, .. }) => "is done",
+                None => "ends the task",
+            };
+            assert_eq!(exits.each_ref().map(outcome), sidecar, "{restart}");
+            assert_eq!(
+                exits.map(|one| sidecars_survive(&template, &one.cause.exit, false)),
+                survive,
+                "{restart}"
+            );
+        }
+    }
+
+    #[test]
+    fn serving_or_failing_sidecar_makes_task_unready() {
+        let check = |exited: SidecarExit, until_ms, ready| {
+            let backoff = after_exit(&template(&json!({})), &exited).unwrap().restart.unwrap();
+            assert_eq!(
+                (backoff.until_ms, backoff.health == HealthStatus::Ready),
+                (until_ms, ready),
+                "{exited:?}"
+            );
+        };
+        check(exited("worker", 1), 1_000, true);
+        check(exited("server", 1), 1_000, false);
+        check(SidecarExit { failed_probe: true, ..exited("worker", 0) }, 1_000, false);
+        check(SidecarExit { earlier_exits: 2, ..exited("worker", 1) }, 4_000, false);
+        check(
+            SidecarExit { earlier_exits: 2, ran: Duration::from_secs(60), ..exited("worker", 1) },
+            1_000,
+            true,
+        );
+    }
+
+    #[test]
+    fn task_has_health_of_worst_container() {
+        let of = |all: [HealthStatus; 2]| combined_health(["a", "b"].map(String::from).into_iter().zip(all));
+        let (unready, unhealthy) = (
+            |why: &str| HealthStatus::Unready { reason: why.into() },
+            |why: &str| HealthStatus::Unhealthy { reason: why.into() },
+        );
+        assert_eq!(of([HealthStatus::Ready, HealthStatus::Ready]), HealthStatus::Ready);
+        assert_eq!(of([HealthStatus::Ready, unready("slow")]), unready("container b: slow"));
+        assert_eq!(of([unready("slow"), unhealthy("dead")]), unhealthy("container b: dead"));
+    }
+}

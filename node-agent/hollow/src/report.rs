@@ -1,0 +1,75 @@
+//! The simulated status reports that a hollow node sends for its assignment.
+
+use dray_linux::clock::unix_ms;
+use dray_model::DesiredState;
+use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskReport};
+use dray_model::ids::{Epoch, MigrationId, TaskId};
+use dray_model::migration::{MigrationStats, Milestone};
+use dray_model::task::TaskPhase;
+use dray_proto::v1::Report;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The tasks, images and migrations already reported in the current session.
+#[derive(Debug, Default)]
+pub(crate) struct Reported {
+    tasks: BTreeMap<TaskId, (Epoch, DesiredState)>,
+    images: BTreeSet<String>,
+    migrations: BTreeSet<MigrationId>,
+}
+
+impl Reported {
+    /// Returns a report of the changes, if any. Tasks start and stop instantly, images are present
+    /// immediately, and every migration fails.
+    pub(crate) fn next(&mut self, assignment: &Assignment) -> Option<Report> {
+        let report = Report {
+            tasks: self.tasks(assignment).into_iter().map(Into::into).collect(),
+            images: self.images(assignment).into_iter().map(Into::into).collect(),
+            migrations: self.migrations(assignment).into_iter().map(Into::into).collect(),
+            ..Report::default()
+        };
+        let has_changes =
+            !(report.tasks.is_empty() && report.images.is_empty() && report.migrations.is_empty());
+        has_changes.then_some(report)
+    }
+
+    fn tasks(&mut self, assignment: &Assignment) -> Vec<TaskReport> {
+        self.tasks.retain(|task, _| assignment.tasks.contains_key(task));
+        let mut reports = Vec::new();
+        for task in assignment.tasks.values() {
+            let now = (task.epoch, task.desired);
+            if self.tasks.insert(task.task.clone(), now) != Some(now) {
+                let phase =
+                    if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+                let report = TaskReport::new(task.task.clone(), task.epoch, phase, unix_ms());
+                reports.push(TaskReport { restarts: task.restarts, ..report });
+            }
+        }
+        reports
+    }
+
+    fn images(&mut self, assignment: &Assignment) -> Vec<ImageReport> {
+        let changed = assignment.images.values().filter(|image| match image.unused {
+            true => self.images.remove(&image.reference),
+            false => self.images.insert(image.reference.clone()),
+        });
+        let report = |image: &dray_model::assignment::ImageAssignment| ImageReport {
+            reference: image.reference.clone(),
+            digest: image.digest.clone(),
+            size_bytes: 1,
+            removed: image.unused,
+        };
+        changed.map(report).collect()
+    }
+
+    fn migrations(&mut self, assignment: &Assignment) -> Vec<MigrationReport> {
+        let new =
+            assignment.migrations.values().filter(|migration| self.migrations.insert(migration.migration));
+        let refuse = |migration: &dray_model::assignment::MigrationAssignment| MigrationReport {
+            migration: migration.migration,
+            side: migration.side,
+            milestone: Milestone::Failed { failure: "hollow nodes do not support migration".into() },
+            stats: MigrationStats::default(),
+        };
+        new.map(refuse).collect()
+    }
+}

@@ -1,0 +1,184 @@
+//! Streams an image into the store blob by blob, as received from a registry or another node.
+//!
+//! ```text
+//! chunks --> hashed, written to tmp/ --> digest checked --> fsync --> blobs/
+//!               '--> on a second thread: unpacked, diff id checked --> layers/
+//! ```
+//!
+//! The image only becomes visible in the last step, when its reference is stored. Garbage collection removes
+//! the leftovers of an incomplete ingest.
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read, Write};
+use std::sync::mpsc;
+
+use tempfile::NamedTempFile;
+
+use crate::digest::{Blob, Digest, Hasher};
+use crate::durable::{self, FileLock, LockMode};
+use crate::image::{Image, ImageError, Layer};
+use crate::reference::ImageReference;
+use crate::store::{ImageStore, StoreError, io_error};
+use crate::unpack::{LayerError, UnpackLimits};
+
+/// Maximum number of chunks queued for the unpacking thread.
+const UNPACK_QUEUE_CHUNKS: usize = 64;
+
+/// An in-progress write of an image to the store. Blocks garbage collection while it exists.
+#[derive(Debug)]
+pub struct ImageIngest {
+    store: ImageStore,
+    _lock: FileLock,
+}
+
+/// The exclusive right to fetch a missing blob. Other fetchers of the same blob wait until the claim is
+/// dropped.
+#[derive(Debug)]
+pub struct BlobClaim {
+    _lock: FileLock,
+}
+
+/// An image's JSON documents by digest: its manifest, its config and, if the image is identified by one, its
+/// index.
+#[derive(Debug, Default)]
+pub struct ImageDocuments(BTreeMap<Digest, Vec<u8>>);
+
+/// An error storing a blob. No partial blob is left behind.
+#[derive(Debug, thiserror::Error)]
+pub enum IngestError {
+    /// The received content doesn't match the expected digest or size.
+    #[error("digest mismatch: received {size} bytes with digest {actual}")]
+    Mismatch { actual: Digest, size: u64 },
+    #[error("failed to write to the image store")]
+    Write(#[from] io::Error),
+    /// The blob matches its digest but is not a valid layer.
+    #[error("failed to unpack the layer")]
+    Unpack(#[from] LayerError),
+}
+
+impl ImageStore {
+    /// Starts writing an image to the store.
+    pub fn start_ingest(&self) -> Result<ImageIngest, StoreError> {
+        let lock = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
+        Ok(ImageIngest { store: self.clone(), _lock: lock })
+    }
+}
+
+impl ImageDocuments {
+    /// Adds a document under the digest of its content.
+    pub fn add(&mut self, bytes: Vec<u8>) {
+        self.0.insert(Digest::of(&bytes), bytes);
+    }
+
+    /// Parses the image with the given digest from these documents.
+    pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
+        Image::read(digest, |digest| self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into()))
+    }
+}
+
+impl ImageIngest {
+    /// Whether the store already contains `blob`.
+    pub fn has(&self, blob: &Blob) -> bool {
+        self.store.blob_path(&blob.digest).metadata().is_ok_and(|file| file.len() == blob.size)
+    }
+
+    /// Waits until no one else is fetching `blob`, then claims it. Returns `None` if the store has the blob
+    /// by then.
+    pub fn claim(&self, blob: &Blob) -> io::Result<Option<BlobClaim>> {
+        let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
+        let lock = FileLock::acquire(&path, LockMode::Exclusive)?;
+        Ok((!self.has(blob)).then_some(BlobClaim { _lock: lock }))
+    }
+
+    /// Verifies and stores a blob.
+    pub fn add_blob(&self, blob: &Blob, chunks: impl Iterator<Item: AsRef<[u8]>>) -> Result<(), IngestError> {
+        let mut file = NamedTempFile::new_in(self.store.tmp_dir())?;
+        let (mut hasher, mut size) = (Hasher::default(), 0);
+        for chunk in chunks {
+            hasher.update(chunk.as_ref());
+            size += chunk.as_ref().len() as u64;
+            if size > blob.size {
+                break;
+            }
+            self.store.reserve.check()?;
+            file.write_all(chunk.as_ref())?;
+        }
+        let actual = hasher.finish();
+        if (&actual, size) != (&blob.digest, blob.size) {
+            return Err(IngestError::Mismatch { actual, size });
+        }
+        // Sync before the rename, because a blob's file name asserts that its content is valid.
+        file.as_file().sync_all()?;
+        file.persist(self.store.blob_path(&blob.digest)).map_err(|error| error.error)?;
+        Ok(())
+    }
+
+    /// Verifies and stores a layer's blob, unpacking it concurrently as the chunks arrive.
+    pub fn add_layer<C>(
+        &self,
+        layer: &Layer,
+        limits: &UnpackLimits,
+        chunks: impl Iterator<Item = C>,
+    ) -> Result<(), IngestError>
+    where
+        C: AsRef<[u8]> + Clone + Default + Send,
+    {
+        let (copies, rest) = mpsc::sync_channel(UNPACK_QUEUE_CHUNKS);
+        let reader = ChunkReader { current: Cursor::default(), rest };
+        std::thread::scope(|scope| {
+            let unpacking = scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
+            // Read the whole blob even if unpacking fails early, because a digest mismatch is the more useful
+            // error.
+            self.add_blob(&layer.blob, chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))))?;
+            let unpacked = unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            if let Some(bytes) = unpacked {
+                self.store.mark_verified(layer, bytes);
+            }
+            Ok(())
+        })
+    }
+
+    /// Stores an image's manifest, config and index as blobs.
+    pub fn add_documents(&self, documents: &ImageDocuments) -> Result<(), IngestError> {
+        for (digest, bytes) in &documents.0 {
+            let blob = Blob { digest: digest.clone(), size: bytes.len() as u64 };
+            if !self.has(&blob) {
+                self.add_blob(&blob, std::iter::once(bytes))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the image visible under `reference`. Fails if any of its blobs is missing.
+    pub fn finish(&self, reference: &ImageReference, image: &Image) -> Result<(), StoreError> {
+        if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
+            return Err(io_error(
+                "find",
+                &self.store.blob_path(&blob.digest),
+                io::ErrorKind::NotFound.into(),
+            ));
+        }
+        let blobs = self.store.blobs_dir();
+        durable::sync_directory(&blobs).map_err(|cause| io_error("sync", &blobs, cause))?;
+        self.store.tag_images(&[(reference.clone(), image.manifest.clone())])
+    }
+}
+
+/// A reader over the chunks that another thread sends through a channel.
+struct ChunkReader<C> {
+    current: Cursor<C>,
+    rest: mpsc::Receiver<C>,
+}
+
+impl<C: AsRef<[u8]>> Read for ChunkReader<C> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let count = self.current.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            let Ok(next) = self.rest.recv() else { return Ok(0) };
+            self.current = Cursor::new(next);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Changes to the network of running containers: updating the MTU and aborting connections.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::atomic::Ordering;
+
+use crate::address::HOST_END_PREFIX;
+use crate::bridge::{BRIDGE, VOID_BRIDGE};
+use crate::flows::Transport;
+use crate::netlink::{LinkError, Netlink, by_index};
+use crate::netns::{NetNs, NetNsError};
+use crate::node::NodeNetwork;
+use crate::tool;
+use crate::veth::CONTAINER_END;
+use crate::vxlan::TUNNEL;
+
+/// The binary that aborts connections (from the iproute2 package).
+const SS: &str = "ss";
+/// Maximum number of addresses per `ss` invocation.
+const SS_ADDRESSES_MAX: usize = 64;
+
+/// An error while aborting a container's connections.
+#[derive(Debug, thiserror::Error)]
+pub enum AbortConnectionsError {
+    /// `ss` could not be started.
+    #[error("failed to run {SS} (install the iproute2 package)")]
+    Run(#[source] io::Error),
+    /// The container's network namespace could not be entered.
+    #[error(transparent)]
+    Namespace(#[from] NetNsError),
+}
+
+impl NodeNetwork {
+    /// Sets the overlay MTU, capped at what this node's underlay allows. It applies to `containers`,
+    /// including their open connections, and to containers that are connected later.
+    pub async fn set_overlay_mtu(&self, mtu: u32, containers: &[NetNs]) -> Result<(), LinkError> {
+        let mtu = mtu.min(self.largest_mtu);
+        self.mtu.store(mtu, Ordering::Relaxed);
+        for container in containers {
+            set_mtu(&Netlink::open_in(container)?, |name| name == CONTAINER_END, mtu).await?;
+        }
+        let carries =
+            |name: &str| [BRIDGE, VOID_BRIDGE, TUNNEL].contains(&name) || name.starts_with(HOST_END_PREFIX);
+        set_mtu(self.netlink(), carries, mtu).await
+    }
+}
+
+async fn set_mtu(netlink: &Netlink, concerns: impl Fn(&str) -> bool, mtu: u32) -> Result<(), LinkError> {
+    for link in netlink.list().await?.iter().filter(|link| concerns(&link.name) && link.mtu != mtu) {
+        netlink.change("set the MTU of", &link.name, by_index(link.index).mtu(mtu).build()).await?;
+    }
+    Ok(())
+}
+
+impl NetNs {
+    /// Aborts all connections in this namespace to the given addresses. Their sockets fail immediately with
+    /// `ECONNABORTED`, and UDP sockets are disconnected. Blocks for a few milliseconds. Does nothing on a
+    /// kernel that can't destroy sockets.
+    pub fn abort_connections(
+        &self,
+        transport: Transport,
+        gone: &BTreeSet<Ipv4Addr>,
+    ) -> Result<(), AbortConnectionsError> {
+        let gone: Vec<String> = gone.iter().map(|address| format!("dst {address}")).collect();
+        let which = match transport {
+            Transport::Tcp => "--tcp",
+            Transport::Udp => "--udp",
+        };
+        self.run(|| {
+            gone.chunks(SS_ADDRESSES_MAX).try_for_each(|gone| {
+                let ended = tool::run(SS, &["--kill", which, &gone.join(" or ")], "");
+                ended.map(drop).map_err(AbortConnectionsError::Run)
+            })
+        })?
+    }
+}

@@ -1,0 +1,167 @@
+//! The node's nftables firewall: anti-spoofing, network policy, published ports and NAT.
+//!
+//! [`rules::render`] renders the whole ruleset as one file, which `nft` applies atomically: the node is never
+//! without rules or with only some of them. Dray's tables are named `dray`. Other tables are left alone, and
+//! packets that they drop stay dropped.
+
+mod rules;
+
+use crate::flows::{PublishedPort, Transport};
+use crate::{flows, tool};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::{fs, io};
+
+use crate::netns::NetNsError;
+use crate::node::{NodeNetwork, set_sysctl};
+
+/// The binary that loads the ruleset.
+const NFT: &str = "nft";
+
+/// A sample ruleset with features that the firewall needs and that not every kernel has.
+const PROBE_RULESET: &str = "
+table bridge dray {
+    chain probe {
+        type filter hook prerouting priority -300
+        ether type arp accept
+    }
+}
+table ip dray {
+    chain probe {
+        type nat hook prerouting priority dstnat
+        fib daddr type local ct mark set 1
+    }
+}
+";
+
+/// Directory of the per-link IPv4 sysctls.
+const LINK_SYSCTL_DIR: &str = "/proc/sys/net/ipv4/conf";
+
+/// Minimum conntrack timeout for half-closed TCP connections, in seconds.
+const HALF_CLOSED_TIMEOUT_S: u32 = 3600;
+
+/// The input from which a node's firewall ruleset is rendered.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FirewallRules {
+    /// The IP address of each instance on this node. Packets from an instance with any other source address
+    /// are dropped.
+    pub instances: BTreeMap<String, Ipv4Addr>,
+    /// Tasks on this node that are not migrating. Their external clients are not masqueraded, so the tasks
+    /// see the real client address.
+    pub local_tasks: BTreeSet<Ipv4Addr>,
+    /// Local tasks with an ingress policy, each with the addresses that may connect to it.
+    pub ingress_restricted: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+    /// Local tasks that may not connect to hosts outside the cluster.
+    pub egress_denied: BTreeSet<Ipv4Addr>,
+    /// Maps each node's underlay address to its overlay address. While it is empty (nodes not known yet),
+    /// VXLAN packets are accepted from any host.
+    pub nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// Whether tasks may connect to services that run on the nodes outside of Dray.
+    pub allow_node_access: bool,
+    /// Ports of this node that are forwarded to tasks.
+    pub published: BTreeMap<(Transport, u16), PublishedPort>,
+}
+
+/// An error while applying or checking the firewall.
+#[derive(Debug, thiserror::Error)]
+pub enum FirewallError {
+    /// `nft` could not be started.
+    #[error("failed to run {NFT} (install the nftables package)")]
+    Run(#[source] io::Error),
+    /// `nft` rejected the ruleset. Holds the first lines of its stderr.
+    #[error("{NFT} rejected the firewall rules: {0}")]
+    Refused(String),
+    /// A link's `forwarding` sysctl could not be written.
+    #[error("failed to enable IP forwarding in {LINK_SYSCTL_DIR}")]
+    Forward(#[source] io::Error),
+    /// Stale conntrack entries could not be deleted, so UDP traffic may still go to tasks that are gone.
+    #[error("failed to delete stale UDP conntrack entries")]
+    Conntrack(#[source] io::Error),
+    /// The node's network namespace could not be entered.
+    #[error(transparent)]
+    Namespace(#[from] NetNsError),
+}
+
+impl NodeNetwork {
+    /// Atomically replaces the node's firewall rules. Blocks for about 20 ms.
+    pub fn apply_firewall(&self, rules: &FirewallRules) -> Result<(), FirewallError> {
+        self.namespace().run(|| {
+            let node = rules::Node { spec: self.spec(), is_router: is_router() };
+            load("-f", &rules::render(&node, rules))?;
+            relax_conntrack();
+            // Enable forwarding only after the rules are loaded, so that all forwarded traffic is filtered.
+            if !node.is_router {
+                enable_link_forwarding().map_err(FirewallError::Forward)?;
+            }
+            flows::delete_stale_udp_entries(self.spec().underlay, &rules.published)
+                .map_err(FirewallError::Conntrack)
+        })?
+    }
+
+    /// Whether Dray's nftables tables still exist. Loading `/etc/nftables.conf` flushes the whole ruleset.
+    pub fn is_firewall_loaded(&self) -> Result<bool, FirewallError> {
+        self.namespace().run(|| {
+            let listed = tool::run(NFT, &["list", "tables"], "").map_err(FirewallError::Run)?;
+            let tables = String::from_utf8_lossy(&listed.stdout).into_owned();
+            Ok(["table bridge dray", "table ip dray"]
+                .iter()
+                .all(|ours| tables.lines().any(|table| table == *ours)))
+        })?
+    }
+}
+
+/// Makes conntrack track a TCP connection for as long as its ends use it. By default, conntrack drops a
+/// half-closed connection after a minute and treats out-of-window packets as invalid. Such packets are then
+/// delivered to the node itself, which resets the connection.
+fn relax_conntrack() {
+    set_sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "1");
+    for state in ["close_wait", "fin_wait"] {
+        let setting = format!("net/netfilter/nf_conntrack_tcp_timeout_{state}");
+        let seconds = fs::read_to_string(format!("/proc/sys/{setting}"));
+        if seconds.is_ok_and(|seconds| {
+            seconds.trim().parse().is_ok_and(|seconds: u32| seconds < HALF_CLOSED_TIMEOUT_S)
+        }) {
+            set_sysctl(&setting, &HALF_CLOSED_TIMEOUT_S.to_string());
+        }
+    }
+}
+
+/// Whether IP forwarding is enabled machine-wide. If so, the firewall leaves forwarded traffic that isn't
+/// Dray's alone.
+fn is_router() -> bool {
+    fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|on| on.trim() == "1")
+}
+
+/// Enables IP forwarding on each existing link, so that inbound packets and replies can reach tasks. The
+/// global setting stays off, which is how the next agent knows that the machine is not a router.
+fn enable_link_forwarding() -> io::Result<()> {
+    for link in fs::read_dir(LINK_SYSCTL_DIR)? {
+        let setting = link?.path().join("forwarding");
+        let is_own =
+            ["all", "default", "lo"].iter().any(|name| setting.ends_with(format!("{name}/forwarding")));
+        if !is_own && fs::read_to_string(&setting).is_ok_and(|on| on.trim() == "0") {
+            match fs::write(&setting, "1") {
+                // The link was just deleted, for example with its container.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                written => written?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `nft` is installed and that the kernel supports the firewall's features. Changes nothing.
+pub fn check_firewall_support() -> Result<(), FirewallError> {
+    load("-cf", PROBE_RULESET)
+}
+
+/// Passes a ruleset to `nft`. The flag `-f` loads it, and `-cf` only validates it.
+fn load(flag: &str, text: &str) -> Result<(), FirewallError> {
+    let output = tool::run(NFT, &[flag, "-"], text).map_err(FirewallError::Run)?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let first: Vec<&str> = stderr.lines().take(3).map(str::trim).collect();
+    Err(FirewallError::Refused(first.join(" | ")))
+}

@@ -1,0 +1,308 @@
+//! Renders the firewall's nftables ruleset. Pure.
+
+use std::collections::BTreeSet;
+use std::fmt::{Display, Write};
+use std::net::Ipv4Addr;
+
+use super::FirewallRules;
+use crate::address::{HOST_END_PREFIX, Mac, host_end_name};
+use crate::bridge::BRIDGE;
+use crate::flows::{GATEWAY_MARK, GATEWAY_MARK_MASK, PublishedPort, Transport};
+use crate::node::{NodeSpec, WIREGUARD_LINK};
+use crate::service::backend_table;
+
+/// Maximum number of external connections per task. By default, conntrack holds 262,144 entries in total.
+const CONNECTIONS_MAX: u32 = 32_768;
+
+/// Per-task DNS limits: UDP queries per second, and concurrent TCP connections to the resolver.
+const DNS_QUERIES_PER_SECOND_MAX: u32 = 2000;
+const DNS_CONNECTIONS_MAX: u32 = 100;
+
+/// Seed of the hash that maps clients to tasks for session affinity. The value is arbitrary.
+const AFFINITY_HASH_SEED: u32 = 0xd7a9;
+
+/// Rules for IP fragments. Only the first fragment has a transport header to match on. TCP fragments are
+/// dropped, because a split header would hide its flags from the rules.
+const FRAGMENT_RULES: &str = "        meta l4proto tcp ip frag-off & 0x3fff != 0 drop
+        ip frag-off & 0x1fff != 0 accept
+";
+
+/// The node settings on which the ruleset depends.
+pub(super) struct Node<'a> {
+    pub(super) spec: &'a NodeSpec,
+    /// Whether the node also forwards traffic that isn't Dray's.
+    pub(super) is_router: bool,
+}
+
+/// Renders the complete ruleset for `nft -f`.
+pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let emptied =
+        ["bridge", "ip"].map(|family| format!("table {family} dray {{ }}\ndelete table {family} dray\n"));
+    emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &nat(node, rules)
+}
+
+/// Renders the `bridge` table, which filters frames between bridge ports.
+fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let own = Mac::of(node.spec.overlay.addr());
+    let owner = |(instance, address): (&String, &Ipv4Addr)| {
+        format!("\"{}\" . {} . {address}", host_end_name(instance), Mac::of(*address))
+    };
+    let owners = set("owners", "ifname . ether_addr . ipv4_addr", rules.instances.iter().map(owner));
+    let sender = |address: &Ipv4Addr| format!("{} . {address}", Mac::of(*address));
+    let senders = set(
+        "senders",
+        "ether_addr . ipv4_addr",
+        rules.instances.values().collect::<BTreeSet<_>>().into_iter().map(sender),
+    );
+    let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
+    let closed_links =
+        rules.instances.iter().filter(|(_, address)| rules.ingress_restricted.contains_key(address));
+    let closed_links = closed_links.map(|(instance, _)| format!("\"{}\"", host_end_name(instance)));
+    let closed_links = set("closed_links", "ifname", closed_links);
+    let pairs = rules
+        .ingress_restricted
+        .iter()
+        .flat_map(|(to, from)| from.iter().map(move |from| format!("{to} . {from}")));
+    let admitted = set("admitted", "ipv4_addr . ipv4_addr", pairs);
+    format!(
+        r#"
+table bridge dray {{
+{owners}{senders}{closed}{closed_links}{admitted}
+    # Anti-spoofing: an instance may only send IPv4 and ARP, from its own MAC and IP address.
+    chain sent {{
+        type filter hook prerouting priority -300; policy accept;
+        iifname != "{HOST_END_PREFIX}*" accept
+        ether type ip iifname . ether saddr . ip saddr @owners accept
+        ether type arp iifname . ether saddr . arp saddr ip @owners iifname . arp saddr ether . arp saddr ip @owners accept
+        drop
+    }}
+
+    # Ingress policy: only admitted clients may connect to closed tasks. Replies to their own UDP requests arrive on high ports.
+    # Denied packets are passed up to the node, which rejects them: not every kernel can reject in a bridge table.
+    chain arriving {{
+        type filter hook prerouting priority -200; policy accept;
+        ip daddr != @closed accept
+        ip daddr . ip saddr @admitted accept
+{FRAGMENT_RULES}        tcp flags & (syn | ack) == syn ether daddr set {own} meta pkttype set host accept
+        udp dport < 32768 ether daddr set {own} meta pkttype set host accept
+        meta l4proto != {{ tcp, udp, icmp }} drop
+    }}
+
+    # Broadcast and multicast would bypass the address checks above.
+    chain flooded {{
+        type filter hook forward priority 0; policy accept;
+        oifname @closed_links ether type ip meta pkttype {{ broadcast, multicast }} drop
+    }}
+
+    # After a migration the node sends an instance's buffered frames. The same checks apply to them.
+    chain released {{
+        type filter hook output priority 0; policy accept;
+        ether saddr {own} accept
+        ether type ip ether saddr . ip saddr != @senders drop
+        ip daddr != @closed accept
+        ip daddr . ip saddr @admitted accept
+{FRAGMENT_RULES}        tcp flags & (syn | ack) == syn drop
+        udp dport < 32768 drop
+    }}
+}}
+"#
+    )
+}
+
+/// Renders the filter chains for packets that the node receives, sends and forwards.
+fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let nodes = set("nodes", "ipv4_addr", rules.nodes.keys());
+    let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
+    let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
+    let sealed = set("sealed", "ipv4_addr", &rules.egress_denied);
+    let ports = rules.published.keys().map(|(transport, port)| format!("{} . {port}", name(*transport)));
+    let published = set("published", "inet_proto . inet_service", ports);
+    let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
+    let port = node.spec.port;
+    format!(
+        r#"
+table ip dray {{
+{nodes}{gateways}{closed}{sealed}{published}    set counted {{ type ipv4_addr; size 65535; flags dynamic; }}
+    set callers {{ type ipv4_addr; size 65535; flags dynamic; }}
+    set askers {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 10s; }}
+
+    # Don't track VXLAN, so that no task connection can affect its routing, nor DNS, so that it can't fill the conntrack table.
+    chain untracked_in {{
+        type filter hook prerouting priority raw; policy accept;
+        iifname != "{BRIDGE}" udp dport {port} notrack
+        iifname "{BRIDGE}" ip daddr {resolver} udp dport 53 notrack
+    }}
+
+    chain untracked_out {{
+        type filter hook output priority raw; policy accept;
+        udp dport {port} notrack
+        ip saddr {resolver} udp sport 53 notrack
+    }}
+{received}{forwarded}
+    # Drop ICMP redirects for connections routed via another node: tasks would apply them to other connections too.
+    # Don't reject DNS queries while the agent restarts, so that clients retry.
+    chain said {{
+        type filter hook output priority filter; policy accept;
+        oifname "{BRIDGE}" icmp type redirect drop
+        oifname "{BRIDGE}" ip saddr {resolver} icmp type destination-unreachable drop
+    }}
+}}
+"#,
+        resolver = node.spec.resolver
+    )
+}
+
+fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let NodeSpec { port, resolver, overlay, .. } = node.spec;
+    let range = overlay.trunc();
+    let strangers = if rules.nodes.is_empty() {
+        String::new()
+    } else {
+        format!("udp dport {port} ip saddr != @nodes drop")
+    };
+    let own = if rules.allow_node_access { "accept" } else { "" };
+    let unencrypted = if node.spec.is_encrypted {
+        format!("udp dport {port} iifname != \"{WIREGUARD_LINK}\" drop")
+    } else {
+        String::new()
+    };
+    format!(
+        r#"
+    # Tasks may use only the DNS resolver of their node. VXLAN packets are accepted only from nodes.
+    chain received {{
+        type filter hook input priority filter; policy accept;
+        iifname "{BRIDGE}" udp dport {port} drop
+        iifname != {{ "{BRIDGE}", "lo" }} ip daddr {range} drop
+        {strangers}
+        {unencrypted}
+        iifname != "{BRIDGE}" accept
+        ct state established,related accept
+        icmp type echo-request accept
+        ip saddr @gateways accept
+        {own}
+        # Rate-limit DNS per task, so that one task can't starve the others.
+        ip daddr {resolver} udp dport 53 update @askers {{ ip saddr limit rate over {DNS_QUERIES_PER_SECOND_MAX}/second burst {DNS_QUERIES_PER_SECOND_MAX} packets }} drop
+        ip daddr {resolver} tcp dport 53 ct state new add @callers {{ ip saddr ct count over {DNS_CONNECTIONS_MAX} }} drop
+        ip daddr {resolver} udp dport 53 accept
+        ip daddr {resolver} tcp dport 53 accept
+        meta l4proto tcp reject with tcp reset
+        reject
+    }}
+"#
+    )
+}
+
+fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let NodeSpec { port, services, .. } = node.spec;
+    let others = if node.is_router { "accept" } else { "drop" };
+    let closed_nodes = if rules.allow_node_access { "" } else { "ip daddr @nodes reject" };
+    format!(
+        r#"
+    chain forwarded {{
+        type filter hook forward priority filter; policy accept;
+        iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}
+        # Other nodes would mistake these packets for VXLAN traffic.
+        iifname "{BRIDGE}" udp dport {port} drop
+        # From outside, accept only replies and traffic to published ports.
+        iifname != "{BRIDGE}" ct state established,related accept
+        iifname != "{BRIDGE}" ct status dnat accept
+        iifname != "{BRIDGE}" drop
+        # The service IP has no ready backend.
+        ip daddr {services} meta l4proto tcp reject with tcp reset
+        ip daddr {services} reject
+        oifname "{BRIDGE}" ip daddr @closed ct status ! dnat meta l4proto tcp reject with tcp reset
+        oifname "{BRIDGE}" ip daddr @closed ct status ! dnat reject
+        oifname "{BRIDGE}" accept
+        ct state established accept
+        # Limit connections per task, so that one task can't fill the conntrack table.
+        ct state new add @counted {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
+        ip saddr @sealed meta l4proto tcp reject with tcp reset
+        ip saddr @sealed reject
+        meta l4proto . th dport @published accept
+        {closed_nodes}
+    }}
+"#
+    )
+}
+
+/// Renders the chains for NAT and for marking packets that are routed through another node.
+fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let (range, resolver) = (node.spec.overlay.trunc(), node.spec.resolver);
+    let here = set("here", "ipv4_addr", &rules.local_tasks);
+    let leads: String = rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
+    format!(
+        r#"
+table ip dray {{
+{here}
+    # Connections that were opened on another node are routed via that node.
+    chain led_back {{
+        type filter hook prerouting priority mangle; policy accept;
+        iifname "{BRIDGE}" ct mark & {GATEWAY_MARK_MASK:#x} == {GATEWAY_MARK:#x} meta mark set ct mark
+    }}
+
+    chain entering {{
+        type nat hook prerouting priority dstnat; policy accept;
+        fib daddr type local ip daddr != {resolver} jump ports
+    }}
+
+    chain entering_from_here {{
+        type nat hook output priority -100; policy accept;
+        fib daddr type local ip daddr != {{ 127.0.0.0/8, {resolver} }} jump ports
+    }}
+
+    chain ports {{
+{leads}    }}
+
+    # A task sees an external client's real address only if replies return through this node anyway.
+    chain leaving {{
+        type nat hook postrouting priority srcnat; policy accept;
+        oifname "{BRIDGE}" ct status dnat ip saddr {range} masquerade
+        oifname "{BRIDGE}" ct status dnat fib saddr type local masquerade
+        oifname "{BRIDGE}" ct status dnat ip daddr != @here masquerade
+        oifname != "{BRIDGE}" ip saddr {range} masquerade
+    }}
+}}
+"#
+    )
+}
+
+/// Renders a named nftables set.
+fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>) -> String {
+    let mut list = String::new();
+    for element in elements {
+        let comma = if list.is_empty() { "" } else { ", " };
+        let _ = write!(list, "{comma}{element}");
+    }
+    let elements = if list.is_empty() { list } else { format!(" elements = {{ {list} }};") };
+    format!("    set {name} {{ type {kind};{elements} }}\n")
+}
+
+/// Renders the DNAT rule that forwards a published port to its tasks.
+fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> String {
+    let (transport, inner) = (name(transport), published.port);
+    let choice = match published.backends.tasks.as_slice() {
+        // Without a DNAT rule, the node itself refuses the connection.
+        [] => return String::new(),
+        [only] => format!("{only}:{inner}"),
+        _ => {
+            let places = backend_table(&published.backends);
+            let count = places.len();
+            let by = if published.backends.sticky {
+                // The fixed seed gives the same mapping on all nodes and after every reload.
+                format!("jhash ip saddr mod {count} seed {AFFINITY_HASH_SEED:#x}")
+            } else {
+                format!("numgen random mod {count}")
+            };
+            let numbered = places.iter().enumerate().map(|(number, to)| format!("{number} : {to} . {inner}"));
+            format!("{by} map {{ {} }}", numbered.collect::<Vec<_>>().join(", "))
+        }
+    };
+    format!("        {transport} dport {port} dnat to {choice}\n")
+}
+
+fn name(transport: Transport) -> &'static str {
+    match transport {
+        Transport::Tcp => "tcp",
+        Transport::Udp => "udp",
+    }
+}

@@ -1,0 +1,173 @@
+//! Endpoint misses: frames sent on this node to addresses for which the kernel has no forwarding entry.
+//!
+//! An instance resolves a peer's MAC with ARP first. The kernel replies for addresses it knows
+//! ([`crate::forwarding`]). Other ARP requests arrive here, as do packets whose forwarding entry was removed.
+//! The listener looks up the endpoint's node and adds the entry. The ARP request is then answered, or the
+//! packet forwarded, so the sender doesn't have to retransmit: ARP would retry only after a second.
+//!
+//! ```text
+//!   instance --ARP request or packet--> dray0 --no entry--> dray-ask | dray-asked --> listener --> lookup --> add entry, reply
+//! ```
+//!
+//! Frames from the tunnel never arrive here. Otherwise two nodes with stale tables could bounce a packet
+//! between them forever.
+//!
+//! A VXLAN device can also report misses (`proxy l2miss l3miss`), but it drops the packet, and all ARP
+//! messages between nodes.
+
+use crate::node::{MISS_PEER, NodeNetwork};
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::{fs, io};
+
+use tokio::io::unix::AsyncFd;
+
+use crate::address::Mac;
+use crate::arp::ArpRequest;
+use crate::netns::NetNsError;
+use crate::sys::{OFFLOAD_HEADER_BYTES, PacketSocket};
+
+/// Socket buffer size for unprocessed misses. Frames that don't fit are dropped, and their senders
+/// retransmit.
+const MISS_BUFFER_BYTES: i32 = 1 << 20;
+
+/// Receives frames sent to addresses whose node is unknown.
+#[derive(Debug)]
+pub struct MissListener {
+    socket: AsyncFd<PacketSocket>,
+}
+
+/// A frame sent on this node to a cluster address that has no forwarding entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndpointMiss {
+    address: Ipv4Addr,
+    /// The captured frame: an ARP request for the address, or a packet to it.
+    frame: Vec<u8>,
+}
+
+/// An error while receiving or resolving endpoint misses.
+#[derive(Debug, thiserror::Error)]
+pub enum MissError {
+    /// The packet socket could not be opened or read.
+    #[error("failed to receive packets for unknown addresses on {MISS_PEER}")]
+    Receive(#[from] io::Error),
+    /// An ARP message or a waiting packet could not be sent.
+    #[error("failed to send an ARP message or pending packet for {address}")]
+    Send {
+        address: Ipv4Addr,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("failed to list the TCP connections of process {pid}")]
+    Connections {
+        pid: i32,
+        #[source]
+        cause: io::Error,
+    },
+    /// The node's network namespace could not be entered.
+    #[error(transparent)]
+    Namespace(#[from] NetNsError),
+}
+
+impl EndpointMiss {
+    /// Parses a captured frame. Returns `None` unless it is an ARP request or is addressed to a Dray MAC.
+    fn parse(mut frame: Vec<u8>) -> Option<EndpointMiss> {
+        let to = frame.get(OFFLOAD_HEADER_BYTES..)?.first_chunk().copied().map(Mac)?;
+        let address = ArpRequest::parse(&frame).map(|request| request.address).or(to.ip())?;
+        // The receive buffer was sized for the largest possible frame.
+        frame.shrink_to_fit();
+        Some(EndpointMiss { address, frame })
+    }
+
+    /// The destination address that has to be looked up.
+    pub fn address(&self) -> Ipv4Addr {
+        self.address
+    }
+
+    /// The cluster IP derived from the frame's source MAC, or `None` if that is not a Dray MAC.
+    pub fn sender(&self) -> Option<Ipv4Addr> {
+        self.frame.get(OFFLOAD_HEADER_BYTES + 6..)?.first_chunk().copied().map(Mac)?.ip()
+    }
+
+    /// Size of the captured frame in bytes.
+    pub fn size(&self) -> usize {
+        self.frame.len()
+    }
+}
+
+impl MissListener {
+    /// Waits for the next endpoint miss. Cancel safe.
+    pub async fn next(&self) -> Result<EndpointMiss, MissError> {
+        loop {
+            let mut ready = self.socket.readable().await?;
+            match self.socket.get_ref().receive()? {
+                Some(frame) => {
+                    if let Some(question) = EndpointMiss::parse(frame) {
+                        return Ok(question);
+                    }
+                }
+                None => ready.clear_ready(),
+            }
+        }
+    }
+}
+
+impl NodeNetwork {
+    /// Starts listening for endpoint misses. Requires a tokio runtime.
+    pub fn listen_for_misses(&self) -> Result<MissListener, MissError> {
+        let socket =
+            self.namespace().run(|| PacketSocket::capture(self.miss_peer(), None, MISS_BUFFER_BYTES))??;
+        Ok(MissListener { socket: socket.into_async()? })
+    }
+
+    /// Completes an endpoint miss once its forwarding entry exists: replies to the ARP request, or sends the
+    /// packet through the tunnel.
+    pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
+        let sent = match ArpRequest::parse(&miss.frame) {
+            Some(request) => self.sender().send(self.bridge(), &request.reply()),
+            None => self.sender().send(self.tunnel(), &miss.frame),
+        };
+        sent.map_err(|cause| MissError::Send { address: miss.address, cause })
+    }
+
+    /// Triggers endpoint lookups for the TCP peers of a process. A task that migrated here sends to them as
+    /// soon as it runs, and its packets should not wait for the lookup.
+    pub fn prefetch_peers(&self, pid: i32) -> Result<(), MissError> {
+        let list = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
+        let lists = list("tcp").and_then(|tcp| Ok(tcp + &list("tcp6")?));
+        let peers = peers(&lists.map_err(|cause| MissError::Connections { pid, cause })?);
+        for address in peers.into_iter().filter(|address| self.spec().overlay.contains(address)) {
+            let asked =
+                self.sender().send(self.bridge(), &ArpRequest::build(self.spec().overlay.addr(), address));
+            asked.map_err(|cause| MissError::Send { address, cause })?;
+        }
+        Ok(())
+    }
+}
+
+/// Extracts the remote addresses from the contents of `/proc/PID/net/tcp` and `tcp6` (proc_pid_net(5)). An
+/// IPv4-mapped address is the last of the four 32-bit words, and each word is printed in host byte order.
+fn peers(lists: &str) -> BTreeSet<Ipv4Addr> {
+    let remotes = lists.lines().filter_map(|line| line.split_whitespace().nth(2)?.split(':').next());
+    let numbers = remotes
+        .filter_map(|remote| u32::from_str_radix(remote.get(remote.len().checked_sub(8)?..)?, 16).ok());
+    let addresses = numbers.map(|number| Ipv4Addr::from(number.to_ne_bytes()));
+    addresses.filter(|address| !address.is_unspecified()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn parses_peers_from_proc_net_tcp() {
+        let lists = "\
+  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
+   0: 00000000:18EB 00000000:0000 0A 00000000:00000000 00:00000000 00000000   999        0 54321 1
+   1: 0201580A:18EB 0301580A:9C4E 01 00000000:00000000 00:00000000 00000000   999        0 54322 1
+  sl  local_address                         remote_address                        st tx_queue
+   0: 0000000000000000FFFF00000201580A:18EB 0000000000000000FFFF00000401580A:9C50 01 00000000:00000000";
+        assert_eq!(peers(lists), [Ipv4Addr::new(10, 88, 1, 3), Ipv4Addr::new(10, 88, 1, 4)].into());
+    }
+}

@@ -1,0 +1,55 @@
+//! Derives a container's security context from its bundle. CRIU images are validated against this context
+//! before a restore.
+
+use std::path::PathBuf;
+
+use container_checkpoint::validation::{KernelMount, RestoreSecurityContext};
+use oci_spec::runtime::{PosixRlimit, PosixRlimitType};
+use thiserror::Error;
+
+use crate::bundle::Bundle;
+use crate::mounts::{MountKind, MountPlan, MountPlanError, plan_mounts};
+use crate::process::capability_set;
+use crate::security::{SeccompError, SeccompFilters};
+
+/// The bundle has an invalid seccomp profile or mount.
+#[derive(Debug, Error)]
+pub(crate) enum SecurityContextError {
+    #[error(transparent)]
+    Seccomp(#[from] SeccompError),
+    #[error(transparent)]
+    Mounts(#[from] MountPlanError),
+}
+
+/// Returns the security context that the container would get if it were started on this node.
+pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, SecurityContextError> {
+    let spec = &bundle.spec;
+    let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
+    let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
+    let filters =
+        linux.and_then(|linux| linux.seccomp().as_ref()).map(SeccompFilters::compile).transpose()?;
+    let open_files =
+        process.rlimits().iter().flatten().find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
+    let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default())?;
+    Ok(RestoreSecurityContext {
+        ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),
+        capabilities: bounding.iter().map(caps::Capability::bitmask).sum(),
+        no_new_privileges: process.no_new_privileges() == Some(true),
+        filters: filters.unwrap_or_default().to_bytes(),
+        open_files: open_files.map_or(u64::MAX, PosixRlimit::hard),
+        read_only_root: spec.root().as_ref().is_some_and(|root| root.readonly() == Some(true)),
+        kernel_mounts: mounts.into_iter().filter_map(kernel_mount).collect(),
+        read_only_paths: existing_paths(linux.and_then(|linux| linux.readonly_paths().as_ref())).collect(),
+        masked_paths: existing_paths(linux.and_then(|linux| linux.masked_paths().as_ref())).collect(),
+    })
+}
+
+fn kernel_mount(plan: MountPlan) -> Option<(PathBuf, KernelMount)> {
+    let MountKind::Kernel(fs) = plan.kind else { return None };
+    Some((plan.destination, KernelMount { kind: fs.name().to_owned(), attributes: plan.attributes }))
+}
+
+/// Filters `/proc` and `/sys` paths to those that exist on this node's kernel.
+fn existing_paths(paths: Option<&Vec<String>>) -> impl Iterator<Item = PathBuf> {
+    paths.into_iter().flatten().map(PathBuf::from).filter(|path| path.exists())
+}

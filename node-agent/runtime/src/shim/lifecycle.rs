@@ -1,0 +1,176 @@
+//! Container lifecycle in the shim: handling the exit, and freezing on lease expiry or at the agent's
+//! request.
+
+use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
+use dray_linux::clock::unix_ms;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use container_checkpoint::SharedNamespaces;
+use rustix::process::{WaitId, WaitIdOptions, waitid};
+
+use super::{Shim, log_error};
+use crate::cgroup::CgroupError;
+use crate::protocol::ShimEvent;
+use crate::sys::set_link;
+
+/// Delay before a container's exit state is synced to disk. A power failure within this window can lose it.
+const EXIT_SYNC_DELAY: Duration = Duration::from_millis(20);
+
+/// Interval between attempts to freeze a container whose lease has expired.
+const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Shim {
+    /// Reaps init and records the exit. Init's PID namespace is empty by now, so no more output follows.
+    pub(super) fn on_init_exit(&mut self) {
+        let Some(init) = self.init.take() else { return };
+        self.gate = None;
+        let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
+        // In a shared PID namespace, init's exit does not kill the container's other processes.
+        if self.bundle.role.shares() == Some(SharedNamespaces::Processes)
+            && let Err(error) = self.bundle.cgroup.kill_all()
+        {
+            log_error("failed to kill the container's remaining processes", &error);
+        }
+        let reason = self.paging.take_error();
+        self.finish(status.as_ref().map_or((255, None), exit_of), reason);
+    }
+
+    /// Reaps an init that is being killed.
+    pub(super) fn reap_init(&mut self) {
+        if let Some(init) = self.init.take()
+            && let Err(errno) = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED)
+        {
+            log_error("failed to reap init", &std::io::Error::from(errno));
+        }
+    }
+
+    /// Records the container's exit. `error` is the reason it failed to start or had to be killed.
+    pub(super) fn finish(&mut self, (code, signal): (i32, Option<i32>), error: Option<String>) {
+        if let Some(output) = &mut self.output
+            && let Err(cause) = output.drain()
+        {
+            log_error("failed to write the log", &cause);
+        }
+        if let Some(mut output) = self.output.take() {
+            output.listeners.broadcast_exit(code);
+        }
+        let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
+        let node_oom = oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
+        let exit = ContainerExit { code, signal, oom, node_oom, finished_at_ms: unix_ms(), error };
+        self.state.phase = ContainerPhase::Exited;
+        self.state.held = None;
+        self.state.loading_pages = false;
+        self.state.exit = Some(exit.clone());
+        // The exit is now visible to readers, but not durable until [`EXIT_SYNC_DELAY`] has passed.
+        self.persist_state();
+        self.broadcast(&ShimEvent::Exited { exit });
+        self.schedule_sync();
+    }
+
+    /// Schedules a sync of the persisted state. It is deferred because a sync takes milliseconds, and the
+    /// agent may delete the container right away.
+    fn schedule_sync(&mut self) {
+        self.unsynced = true;
+        if let Err(cause) = self.sync.set(Some(EXIT_SYNC_DELAY)) {
+            log_error("failed to set the timer", &cause);
+            self.sync_now();
+        }
+    }
+
+    /// Syncs the persisted state to disk if a sync is pending.
+    pub(super) fn sync_now(&mut self) {
+        if self.unsynced {
+            self.unsynced = false;
+            if let Err(error) = sync_state(&self.dir) {
+                log_error("failed to sync the state to disk", &error);
+            }
+        }
+        if let Err(cause) = self.sync.set(None) {
+            log_error("failed to set the timer", &cause);
+        }
+    }
+
+    /// Freezes the container because its lease has expired, and schedules a retry on failure.
+    pub(super) fn on_lease_expired(&mut self) {
+        let again = match self.fence() {
+            Ok(()) => None,
+            Err(error) => {
+                log_error("failed to freeze the container after its lease expired", &error);
+                Some(FENCE_RETRY_INTERVAL)
+            }
+        };
+        if let Err(cause) = self.lease.set(again) {
+            log_error("failed to set the timer", &cause);
+        }
+    }
+
+    fn fence(&mut self) -> Result<(), CgroupError> {
+        let frozen = match self.state.phase {
+            ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => return Ok(()),
+            // No process has run yet, and none will, because the CRIU hook will be rejected.
+            ContainerPhase::Restoring => Ok(()),
+            ContainerPhase::Created | ContainerPhase::Running => self.bundle.cgroup.freeze(),
+        };
+        // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the next
+        // lease must undo it.
+        if !self.state.fenced {
+            self.set_link(false);
+            self.state.fenced = true;
+            self.persist_state();
+            self.broadcast(&ShimEvent::Fenced);
+        }
+        frozen
+    }
+
+    /// Lifts the fence, and thaws the container unless it is paused or being restored.
+    pub(super) fn unfence(&mut self) -> Result<(), CgroupError> {
+        if !self.state.fenced {
+            return Ok(());
+        }
+        self.set_link(true);
+        if !self.state.paused && self.state.phase != ContainerPhase::Restoring {
+            self.bundle.cgroup.thaw()?;
+        }
+        self.state.fenced = false;
+        self.persist_state();
+        self.broadcast(&ShimEvent::Unfenced);
+        Ok(())
+    }
+
+    /// Sets the container's host-side interface up or down. While a container is frozen, the kernel would
+    /// still ACK incoming data, leaving peers waiting forever for a response.
+    fn set_link(&self, up: bool) {
+        if let Some(link) = &self.bundle.link
+            && let Err(cause) = set_link(link, up)
+        {
+            log_error("failed to change the state of the container's network interface", &cause);
+        }
+    }
+
+    /// Hands control of the freezer to the agent.
+    pub(super) fn hold(&mut self) {
+        self.state.paused = true;
+        self.persist_state();
+    }
+
+    /// Freezes the container at the agent's request.
+    pub(super) fn pause(&mut self) -> Result<(), CgroupError> {
+        // Persist the pause first, so a frozen container is never thawed because the reason is missing.
+        self.hold();
+        self.bundle.cgroup.freeze()
+    }
+
+    /// Undoes [`Shim::pause`] and [`Shim::flush_output`].
+    pub(super) fn resume(&mut self) -> Result<(), CgroupError> {
+        if let Err(cause) = self.resume_output() {
+            log_error("failed to reopen the log", &cause);
+        }
+        if !self.state.fenced {
+            self.bundle.cgroup.thaw()?;
+        }
+        self.state.paused = false;
+        self.persist_state();
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! Lazy page loading for a restored container. The pager, a fork of the shim, serves its memory from a page
+//! store.
+//!
+//! ```text
+//! restore (with descriptors) ─► post-restore hook: pager starts, takes over all memory ─► held, running ─►
+//! all pages loaded
+//!                                    '── failure: restore rejected, nothing has run      '── failure: killed, with the reason
+//! ```
+//!
+//! The pager requests pages missing from the store from the agent, over a connection that the shim hands to
+//! it.
+//!
+//! If the pager fails, the container is killed, because its threads would block on page faults forever.
+
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+use container_checkpoint::criu::{HookRefusal, HookResult};
+use container_checkpoint::pager::{Pager, PagerReport};
+use container_checkpoint::pages::UnsealError;
+use container_checkpoint::{SealedStore, chain};
+
+use super::{Shim, log_error};
+use crate::protocol::ShimEvent;
+use crate::state::ContainerPhase;
+
+/// The progress of loading a restored container's memory pages.
+#[derive(Debug, Default)]
+pub(super) struct Paging {
+    /// The page store received with the restore request, until the pager starts.
+    memory: Option<SealedStore>,
+    /// An agent connection that arrived before the pager started.
+    pending_connection: Option<OwnedFd>,
+    pager: Option<Pager>,
+    /// Whether the pager has taken over page faults for all of the container's memory.
+    ready: bool,
+    /// The pager's error message, if it has failed.
+    failed: Option<String>,
+}
+
+impl Paging {
+    /// Stores the page store that `fds` describe. Empty `fds` mean that there is none.
+    pub(super) fn set_store(&mut self, fds: Vec<OwnedFd>) -> Result<(), UnsealError> {
+        self.memory = if fds.is_empty() { None } else { Some(SealedStore::from_fds(fds)?) };
+        Ok(())
+    }
+
+    /// Whether pages may still be missing, so that an agent connection to supply them is useful.
+    pub(super) fn accepts_pages(&self) -> bool {
+        self.memory.is_some() || self.pager.is_some()
+    }
+
+    /// Hands an agent's connection to the pager, or keeps it until the pager starts.
+    pub(super) fn supply(&mut self, line: OwnedFd) {
+        let Some(pager) = &self.pager else { return self.pending_connection = Some(line) };
+        if let Err(cause) = pager.connect(line) {
+            log_error("failed to pass the agent's connection to the pager", &cause);
+        }
+    }
+
+    /// The pager's descriptors for the event loop to poll.
+    pub(super) fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.pager.iter().flat_map(Pager::descriptors)
+    }
+
+    /// Whether the pager has failed, which is fatal for the container.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed.is_some()
+    }
+
+    /// Takes the pager's error message, if it has failed.
+    pub(super) fn take_error(&mut self) -> Option<String> {
+        self.failed.take()
+    }
+
+    /// Takes the pager's error as a rejection of the current CRIU hook.
+    pub(super) fn take_hook_error(&mut self) -> Option<HookRefusal> {
+        self.take_error().map(HookRefusal::because)
+    }
+}
+
+impl Shim {
+    /// Starts the pager, if a page store was provided, and waits until it has taken over the memory of all
+    /// processes, before any of them runs. If `is_compared` is set, waits until all pages are loaded so that
+    /// they can be verified.
+    pub(super) fn start_pager(&mut self, is_compared: bool) -> HookResult {
+        let Some(memory) = self.paging.memory.take() else { return Ok(()) };
+        let pids = self.bundle.cgroup.pids().map_err(|error| HookRefusal::because(chain(&error)))?;
+        let pager = Pager::start(memory, pids).map_err(|error| HookRefusal::because(chain(&error)))?;
+        self.paging.pager = Some(pager);
+        if let Some(line) = self.paging.pending_connection.take() {
+            self.paging.supply(line);
+        }
+        self.state.loading_pages = true;
+        while self.paging.pager.is_some() && (is_compared || !self.paging.ready) {
+            self.poll_once().map_err(|error| HookRefusal::because(chain(&error)))?;
+        }
+        self.paging.take_hook_error().map_or(Ok(()), Err)
+    }
+
+    /// Handles a report from the pager.
+    pub(super) fn on_pager(&mut self) {
+        match self.paging.pager.as_mut().and_then(Pager::report) {
+            None => {}
+            Some(PagerReport::Ready) => self.paging.ready = true,
+            Some(PagerReport::Filled { pages, faults, ms }) => {
+                self.paging.pager = None;
+                // The pager also finishes when the container exits, which has already been reported.
+                if self.state.phase != ContainerPhase::Exited {
+                    self.state.loading_pages = false;
+                    self.persist_state();
+                    self.broadcast(&ShimEvent::PagesLoaded { pages, faults, ms });
+                }
+            }
+            Some(PagerReport::Failed { message }) => {
+                self.paging.pager = None;
+                self.paging.failed = Some(message);
+                self.on_pager_failure();
+            }
+        }
+    }
+
+    /// Aborts a restore in progress, or kills a running container, after the pager has failed.
+    fn on_pager_failure(&mut self) {
+        match self.state.phase {
+            ContainerPhase::Restoring => self.restore_verdict = Some(false),
+            ContainerPhase::Running => {
+                if let Err(error) = self.bundle.cgroup.kill_all() {
+                    log_error("failed to kill the container after its pager failed", &error);
+                }
+            }
+            ContainerPhase::Empty
+            | ContainerPhase::Prepared
+            | ContainerPhase::Created
+            | ContainerPhase::Exited => {}
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Syncs the checkpoint store with this node's assignment: fetches missing files and removes unassigned ones.
+
+use super::Checkpoints;
+use super::store::{CheckpointStore, TempCheckpoint, create, describe};
+use crate::handle::publish;
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
+use dray_model::checkpoint::{CHAIN_MAX, CheckpointFile};
+use dray_model::ids::CheckpointName;
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::v1::FetchCheckpointRequest;
+use dray_proto::v1::peer_client::PeerClient;
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Delay before a failed fetch or removal is retried.
+const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Fetches and removes checkpoint files to match the assignment. Runs until the agent exits.
+pub(crate) async fn sync_store(checkpoints: Checkpoints) {
+    let mut assignment = checkpoints.node.watch_assignment();
+    loop {
+        let assigned = assignment.borrow_and_update().clone();
+        let mut missed = false;
+        // Remove files only on an assignment from a leader: the persisted assignment may be stale.
+        if assigned.generation > 0 {
+            missed |= !remove_unassigned(&checkpoints, &assigned.checkpoints).await;
+        }
+        for wanted in assigned.checkpoints.values() {
+            if let Err(error) = ensure_local(&checkpoints, wanted).await {
+                tracing::warn!(checkpoint = %wanted.checkpoint, "failed to fetch checkpoint: {error:#}");
+                missed = true;
+            }
+        }
+        tokio::select! {
+            // Cancel-safe: if the timer fires first, the next call still sees the change.
+            changed = assignment.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(CHECKPOINT_RETRY_DELAY), if missed => {}
+        }
+    }
+}
+
+/// Scans the checkpoint store and publishes the file list for the leader. Must run before the first session,
+/// which starts by reporting all files on this node.
+pub(crate) async fn scan_store(checkpoints: &Checkpoints) -> Result<()> {
+    let kept = checkpoints.blocking(CheckpointStore::list).await;
+    publish(&checkpoints.digests, kept.context("failed to list checkpoints")?);
+    Ok(())
+}
+
+/// Rescans the checkpoint store and publishes the file list for the leader. Errors are only logged.
+pub(crate) async fn refresh(checkpoints: &Checkpoints) {
+    if let Err(error) = scan_store(checkpoints).await {
+        tracing::error!("{error:#}");
+    }
+}
+
+/// Removes unassigned checkpoint files, except for recent imports. Returns `false` if a retry is needed.
+async fn remove_unassigned(
+    checkpoints: &Checkpoints,
+    assigned: &BTreeMap<CheckpointName, CheckpointAssignment>,
+) -> bool {
+    checkpoints.expected.prune(|name| assigned.contains_key(name));
+    let expected = checkpoints.expected.all();
+    let kept: Vec<CheckpointName> = checkpoints.digests.borrow().keys().cloned().collect();
+    let mut others = kept;
+    others.retain(|name| !assigned.contains_key(name) && !expected.contains(name));
+    if others.is_empty() {
+        return expected.is_empty();
+    }
+    let removed = checkpoints.blocking(move |store| {
+        others.iter().try_for_each(|name| {
+            tracing::info!(checkpoint = %name, "removing checkpoint that is not assigned to this node");
+            store.remove(name)
+        })
+    });
+    let removed = removed.await;
+    if let Err(error) = &removed {
+        tracing::warn!("failed to remove checkpoint: {error:#}");
+    }
+    refresh(checkpoints).await;
+    removed.is_ok() && expected.is_empty()
+}
+
+/// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that are missing.
+pub(crate) async fn ensure_chain(checkpoints: &Checkpoints, name: &CheckpointName) -> Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    let mut next = Some(name.clone());
+    while let Some(name) = next {
+        ensure!(paths.len() < CHAIN_MAX, "checkpoint chain exceeds {CHAIN_MAX} files");
+        let assignment = checkpoints.node.assignment();
+        let order = assignment.checkpoints.get(&name);
+        let order = order.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
+        ensure_local(checkpoints, order).await?;
+        paths.push(checkpoints.store.path(&name));
+        next = order.subject.base.clone();
+    }
+    Ok(paths)
+}
+
+/// Fetches a checkpoint's file from another node unless it is already stored locally.
+async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment) -> Result<()> {
+    let CheckpointAction::Keep { file } = &assigned.action else { return Ok(()) };
+    // Serialize fetches, so that a second caller finds the file already stored.
+    let _turn = checkpoints.fetching.lock().await;
+    let name = &assigned.checkpoint;
+    if checkpoints.digests.borrow().get(name) == Some(&file.digest) {
+        return Ok(());
+    }
+    let mut failures = Vec::new();
+    for holder in assigned.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen) {
+        match fetch(checkpoints, &holder.to_string(), name, file).await {
+            Ok(()) => {
+                tracing::info!(checkpoint = %name, %holder, "fetched checkpoint");
+                refresh(checkpoints).await;
+                return Ok(());
+            }
+            Err(error) => failures.push(format!("{holder}: {error:#}")),
+        }
+    }
+    match failures.is_empty() {
+        true => bail!("no available node has the file of checkpoint {name}"),
+        false => bail!("failed to fetch checkpoint {name}: {}", failures.join("; ")),
+    }
+}
+
+async fn fetch(
+    checkpoints: &Checkpoints,
+    holder: &str,
+    name: &CheckpointName,
+    file: &CheckpointFile,
+) -> Result<()> {
+    let mut peer =
+        PeerClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
+    let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
+    let chunks =
+        peer.fetch_checkpoint(request).await.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+    receive(checkpoints, chunks.into_inner(), checkpoints.store.temp_file(), name, file).await
+}
+
+async fn receive(
+    checkpoints: &Checkpoints,
+    mut chunks: tonic::Streaming<dray_proto::v1::CheckpointChunk>,
+    draft: TempCheckpoint,
+    name: &CheckpointName,
+    file: &CheckpointFile,
+) -> Result<()> {
+    let mut to = create(draft.path())?;
+    let mut left = file.size_bytes;
+    while let Some(chunk) =
+        chunks.message().await.map_err(|status| anyhow::anyhow!("{}", status.message()))?
+    {
+        left = left
+            .checked_sub(chunk.data.len() as u64)
+            .context("peer sent more data than the checkpoint file's size")?;
+        tokio::task::block_in_place(|| to.write_all(&chunk.data))
+            .context("failed to write the checkpoint file")?;
+    }
+    let (name, file) = (name.clone(), file.clone());
+    checkpoints
+        .blocking(move |store| {
+            to.sync_all().context("failed to sync the checkpoint file")?;
+            let came = describe(draft.path(), file.at_ms)?.digest;
+            ensure!(
+                came == file.digest,
+                "digest mismatch in the received checkpoint file: got {came}, expected {}",
+                file.digest
+            );
+            store.commit(draft.path(), &name, &file)
+        })
+        .await
+}

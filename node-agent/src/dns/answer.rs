@@ -1,0 +1,213 @@
+//! Resolves cluster DNS names from the catalog. Does no I/O.
+
+use dray_model::catalog::{Catalog, Service};
+use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::spec::Protocol;
+use hickory_proto::rr::rdata::{A, PTR, SRV};
+use hickory_proto::rr::{Name, RData, RecordType};
+use ipnet::Ipv4Net;
+use std::net::Ipv4Addr;
+
+/// TTL of cluster DNS records in seconds. It is short because tasks come and go, although service IPs are
+/// stable.
+const TTL_S: u32 = 5;
+
+/// The cluster's address ranges for task IPs and service IPs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClusterRanges {
+    pub(super) tasks: Ipv4Net,
+    pub(super) services: Ipv4Net,
+}
+
+/// The result of resolving a DNS name against the catalog.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Answer {
+    /// The name exists. The list is empty if it has no record of the queried type.
+    Records(Vec<(u32, RData)>),
+    /// The name doesn't exist.
+    NxDomain,
+    /// The name is not a cluster name, so the query goes to the upstream resolvers.
+    Forward,
+}
+
+/// Resolves a DNS query against the catalog. `name` is fully qualified, with a trailing dot.
+pub(super) fn answer(catalog: &Catalog, ranges: &ClusterRanges, name: &str, kind: RecordType) -> Answer {
+    let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
+    match labels.as_slice() {
+        // RFC 6761: `localhost` names always resolve to the loopback address.
+        [.., "localhost"] => records(vec![Ipv4Addr::LOCALHOST], kind),
+        [host] => match find(catalog, host) {
+            Some(addresses) => records(addresses, kind),
+            None => Answer::Forward,
+        },
+        ["tasks", workload] => match service(catalog, workload) {
+            Some(service) => records(service.ready().collect(), kind),
+            None => Answer::Forward,
+        },
+        [port, protocol @ ("_tcp" | "_udp"), workload] => match service(catalog, workload) {
+            Some(service) => srv_records(workload, service, port, protocol, kind),
+            None => Answer::Forward,
+        },
+        [d, c, b, a, "in-addr", "arpa"] => match format!("{a}.{b}.{c}.{d}").parse() {
+            Ok(address) => reverse_lookup(catalog, ranges, address, kind),
+            Err(_) => Answer::Forward,
+        },
+        _ => Answer::Forward,
+    }
+}
+
+/// Resolves a name in the querying task's `hostAliases`. `meaning` is the alias target: an IP address,
+/// workload or task.
+///
+/// Applications from Compose files bind to their own name, so an alias for the task's own workload resolves
+/// to the task itself. The result never depends on readiness, because applications cache an address for as
+/// long as they run.
+pub(super) fn answer_alias(catalog: &Catalog, client: Ipv4Addr, target: &str, kind: RecordType) -> Answer {
+    let addresses = match (target.parse(), service(catalog, target)) {
+        (Ok(address), _) => Some(vec![address]),
+        (_, Some(own)) if own.tasks.values().any(|task| task.ip == client) => Some(vec![client]),
+        _ => find(catalog, target),
+    };
+    addresses.map_or(Answer::NxDomain, |addresses| records(addresses, kind))
+}
+
+fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<&'a Service> {
+    catalog.services.get(&name.parse::<WorkloadName>().ok()?)
+}
+
+/// Resolves a workload name or task name to its IP addresses.
+fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
+    if let Some(service) = service(catalog, host) {
+        // A job has no service IP, so use the IPs of its ready tasks.
+        return Some(service.address.map_or_else(|| service.ready().collect(), |address| vec![address]));
+    }
+    let task: TaskId = host.parse().ok()?;
+    let member = catalog.services.get(&task.workload)?.tasks.get(&task.slot)?;
+    Some(vec![member.ip])
+}
+
+fn records(addresses: Vec<Ipv4Addr>, kind: RecordType) -> Answer {
+    let records = addresses.into_iter().map(|address| (TTL_S, RData::A(A(address))));
+    Answer::Records(if matches!(kind, RecordType::A | RecordType::ANY) {
+        records.collect()
+    } else {
+        Vec::new()
+    })
+}
+
+/// SRV records for a workload's named port, one per ready task.
+fn srv_records(workload: &str, service: &Service, name: &str, protocol: &str, kind: RecordType) -> Answer {
+    let protocol = if protocol == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
+    let port = service
+        .ports
+        .iter()
+        .find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
+    let Some(port) = port else { return Answer::NxDomain };
+    let ready = service.tasks.iter().filter(|(_, task)| task.ready);
+    let targets = ready.filter_map(|(slot, _)| Name::from_ascii(format!("{workload}-{slot}.")).ok());
+    let records = targets.map(|target| (TTL_S, RData::SRV(SRV::new(0, 1, port.port, target))));
+    Answer::Records(if matches!(kind, RecordType::SRV | RecordType::ANY) {
+        records.collect()
+    } else {
+        Vec::new()
+    })
+}
+
+/// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't know them
+/// and may be slow to fail.
+fn reverse_lookup(catalog: &Catalog, ranges: &ClusterRanges, address: Ipv4Addr, kind: RecordType) -> Answer {
+    if !ranges.tasks.contains(&address) && !ranges.services.contains(&address) {
+        return Answer::Forward;
+    }
+    let name = catalog.services.iter().find_map(|(name, service)| {
+        let task = service.tasks.iter().find(|(_, task)| task.ip == address);
+        let own = (service.address == Some(address)).then(|| format!("{name}."));
+        task.map(|(slot, _)| format!("{name}-{slot}.")).or(own)
+    });
+    let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else { return Answer::NxDomain };
+    let record = (TTL_S, RData::PTR(PTR(name)));
+    Answer::Records(if matches!(kind, RecordType::PTR | RecordType::ANY) { vec![record] } else { Vec::new() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::catalog::ServiceTask;
+    use dray_model::spec::Port;
+
+    fn catalog() -> Catalog {
+        let member = |last, ready| ServiceTask { ip: Ipv4Addr::new(10, 88, 0, last), ready, gone: false };
+        let shop = Service {
+            address: Some(Ipv4Addr::new(10, 89, 0, 2)),
+            tasks: [(0, member(5, true)), (1, member(6, false)), (2, member(7, true))].into(),
+            ports: vec![Port { name: "http".into(), port: 8080, protocol: Protocol::Tcp, publish: None }],
+            ..Service::default()
+        };
+        let job = Service { tasks: [(0, member(9, true))].into(), ..Service::default() };
+        let services = [("shop", shop), ("backup", job)];
+        let services = services.into_iter().map(|(name, service)| (name.parse().unwrap(), service));
+        Catalog { services: services.collect(), ..Catalog::default() }
+    }
+
+    /// Resolves a name against the test catalog and formats the result.
+    fn query(name: &str, kind: RecordType) -> String {
+        let ranges = ClusterRanges {
+            tasks: "10.88.0.0/16".parse().unwrap(),
+            services: "10.89.0.0/16".parse().unwrap(),
+        };
+        match answer(&catalog(), &ranges, name, kind) {
+            Answer::Records(records) => {
+                records.iter().map(|(_, data)| data.to_string()).collect::<Vec<_>>().join(", ")
+            }
+            other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn resolves_host_aliases() {
+        let mut catalog = catalog();
+        let mut starting = service(&catalog, "shop").unwrap().clone();
+        starting.tasks.retain(|_, task| !task.ready);
+        catalog.services.insert("starting".parse().unwrap(), starting);
+        let ask =
+            |asker, meaning| answer_alias(&catalog, Ipv4Addr::new(10, 88, 0, asker), meaning, RecordType::A);
+        for (asker, meaning, wanted) in [
+            (9, "shop", "10.89.0.2"),
+            (6, "shop", "10.88.0.6"),
+            (9, "starting", "10.89.0.2"),
+            (9, "shop-2", "10.88.0.7"),
+            (9, "192.0.2.1", "192.0.2.1"),
+        ] {
+            assert_eq!(
+                ask(asker, meaning),
+                records(vec![wanted.parse().unwrap()], RecordType::A),
+                "{meaning}"
+            );
+        }
+        assert_eq!(ask(9, "gone"), Answer::NxDomain);
+    }
+
+    #[test]
+    fn resolves_cluster_names() {
+        for (name, kind, wanted) in [
+            ("shop.", RecordType::A, "10.89.0.2"),
+            ("shop.", RecordType::AAAA, ""),
+            ("shop-0.", RecordType::A, "10.88.0.5"),
+            ("shop-1.", RecordType::A, "10.88.0.6"),
+            ("shop-9.", RecordType::A, "Forward"),
+            ("tasks.shop.", RecordType::A, "10.88.0.5, 10.88.0.7"),
+            ("backup.", RecordType::A, "10.88.0.9"),
+            ("_http._tcp.shop.", RecordType::SRV, "0 1 8080 shop-0., 0 1 8080 shop-2."),
+            ("_smtp._tcp.shop.", RecordType::SRV, "NxDomain"),
+            ("5.0.88.10.in-addr.arpa.", RecordType::PTR, "shop-0."),
+            ("2.0.89.10.in-addr.arpa.", RecordType::PTR, "shop."),
+            ("99.0.88.10.in-addr.arpa.", RecordType::PTR, "NxDomain"),
+            ("8.8.8.8.in-addr.arpa.", RecordType::PTR, "Forward"),
+            ("www.example.com.", RecordType::A, "Forward"),
+            (".", RecordType::NS, "Forward"),
+            ("shop.localhost.", RecordType::A, "127.0.0.1"),
+        ] {
+            assert_eq!(query(name, kind), wanted, "{name} {kind}");
+        }
+    }
+}

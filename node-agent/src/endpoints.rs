@@ -1,0 +1,217 @@
+//! Resolves task IP addresses to the nodes that host them, on demand, and programs the kernel's overlay
+//! forwarding entries.
+//!
+//! ```text
+//! instance --packet--> kernel --miss--> resolver --subscribes to the address--> any scheduler
+//!                        ^                 |  <--its location, now and after each migration--
+//!                        '--route, reply---'
+//! ```
+//!
+//! One async task owns the known locations ([`map`]). The kernel keeps them too, so resolved addresses stay
+//! reachable while the agent is down, and a restarted agent resumes from the kernel's tables. Addresses
+//! unused for ten minutes are dropped.
+
+mod map;
+mod pending;
+mod subscription;
+
+use crate::catalog::Catalog;
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use anyhow::{Context as _, Result, anyhow};
+use container_network::{EndpointMiss, NodeNetwork};
+use dray_model::assignment::Assignment;
+use map::{EndpointMap, Location};
+use pending::PendingLookups;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use subscription::{SubscriptionEvent, SubscriptionHandle};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+/// Interval between checks for timed-out address lookups. Also the window for [`MAX_LOOKUPS_PER_INTERVAL`].
+const LOOKUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of address lookups handled per container per [`LOOKUP_CHECK_INTERVAL`]; the container retransmits the rest.
+/// This keeps an address scan from overloading the schedulers or starving other containers.
+const MAX_LOOKUPS_PER_INTERVAL: u32 = 100;
+/// How long a scheduler may take to resolve an address before the agent switches to another scheduler.
+const SCHEDULER_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between scans for idle addresses to unsubscribe from.
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Resolves the kernel's address lookups for the lifetime of the agent.
+pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
+    let mut assignment = node.watch_assignment();
+    // The node's network is set up before its first assignment arrives.
+    assignment.wait_for(|_| machine.network().is_ok()).await?;
+    let network = machine.network()?;
+    let asked = network.listen_for_misses()?;
+    let mut finder = EndpointResolver {
+        network,
+        map: EndpointMap::new(network.spec().underlay, network.endpoints().await),
+        pending: PendingLookups::default(),
+        subscription: None,
+        catalog,
+        cluster_generation: None,
+    };
+    let (event_sender, mut events) = mpsc::channel(16);
+    let calling = subscription::run_stream(machine.clone(), node.clone(), event_sender);
+    tokio::pin!(calling);
+    let (mut lookup_check, mut leave) = (interval(LOOKUP_CHECK_INTERVAL), interval(IDLE_SCAN_INTERVAL));
+    lookup_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    leave.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut lookup_counts: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();
+    assignment.mark_changed();
+    loop {
+        // All arms are cancel-safe: each either only waits, or consumes its whole result at once.
+        tokio::select! {
+            question = asked.next() => {
+                let question = question?;
+                let count = lookup_counts.entry(question.sender()).or_default();
+                *count += 1;
+                if *count <= MAX_LOOKUPS_PER_INTERVAL {
+                    finder.handle_lookup(question).await;
+                }
+            }
+            Some(event_sender) = events.recv() => finder.handle_event(event_sender).await,
+            changed = assignment.changed() => {
+                changed.context("node actor has exited")?;
+                let assignment = assignment.borrow_and_update().clone();
+                finder.assign(&assignment).await;
+            }
+            _ = lookup_check.tick() => {
+                lookup_counts.clear();
+                finder.check_pending_lookups().await;
+            }
+            _ = leave.tick() => finder.unsubscribe_idle().await,
+            () = &mut calling => {}
+        }
+    }
+}
+
+/// Resolves addresses to nodes, and holds the lookups that are waiting for a result.
+struct EndpointResolver<'a> {
+    network: &'a NodeNetwork,
+    map: EndpointMap,
+    pending: PendingLookups,
+    /// The subscription to the current scheduler, and when it was established.
+    subscription: Option<(SubscriptionHandle, Instant)>,
+    /// The workload catalog, whose updates arrive on the same stream as endpoint locations.
+    catalog: Catalog,
+    /// The cluster's generation as of the last assignment.
+    cluster_generation: Option<u64>,
+}
+
+impl EndpointResolver<'_> {
+    async fn assign(&mut self, assignment: &Assignment) {
+        let changed = self.map.assign(assignment);
+        let generation = assignment.position.map(|position| position.generation);
+        if std::mem::replace(&mut self.cluster_generation, generation)
+            .is_some_and(|old| Some(old) != generation)
+        {
+            // The cluster generation changed, so log indexes may have gone backwards. Reconnect to get all
+            // subscribed addresses again.
+            self.map.forget_indexes();
+            self.subscription = None;
+        }
+        self.sync_addresses(changed).await;
+    }
+
+    /// Handles a lookup from a local sender for an address that the kernel can't resolve.
+    async fn handle_lookup(&mut self, question: EndpointMiss) {
+        let address = question.address();
+        match self.map.find(address) {
+            // The kernel entry is incomplete, or the address was resolved after the packet was sent.
+            Location::Remote(node) => self.direct(address, node, vec![question]).await,
+            // The local owner of the address replies itself.
+            Location::Local => {}
+            Location::Unknown => {
+                self.map.subscribe(address);
+                self.pending.add(question, Instant::now());
+                self.flush_subscription().await;
+            }
+        }
+    }
+
+    async fn handle_event(&mut self, event: SubscriptionEvent) {
+        match event {
+            SubscriptionEvent::Connected(line) => {
+                line.send(self.map.full_subscription()).await;
+                self.subscription = Some((line, Instant::now()));
+            }
+            SubscriptionEvent::Update(mut places) => {
+                if let Some(change) = places.catalog.take() {
+                    self.catalog.apply(change, places.index);
+                }
+                self.map.apply_update(&places);
+                self.sync_addresses(places.nodes.into_keys().collect()).await;
+            }
+        }
+    }
+
+    /// Updates the kernel's entries for `addresses` and replies to the lookups that were waiting for them.
+    async fn sync_addresses(&mut self, addresses: BTreeSet<Ipv4Addr>) {
+        for address in addresses {
+            let questions = self.pending.take(address);
+            let directed = self.network.node_of(address).await;
+            match self.map.find(address) {
+                Location::Remote(node) if directed == Some(node) && questions.is_empty() => {}
+                Location::Remote(node) => self.direct(address, node, questions).await,
+                Location::Local | Location::Unknown if directed.is_some() => {
+                    warn(address, self.network.remove_endpoint(address).await)
+                }
+                Location::Local | Location::Unknown => {}
+            }
+        }
+        self.flush_subscription().await;
+    }
+
+    async fn direct(&self, address: Ipv4Addr, node: Ipv4Addr, questions: Vec<EndpointMiss>) {
+        warn(address, self.network.set_endpoint(address, node).await);
+        questions.iter().for_each(|question| warn(address, self.network.resolve_miss(question)));
+    }
+
+    /// Sends pending subscription changes to the scheduler. While disconnected they are dropped, because a
+    /// new connection sends the full set.
+    async fn flush_subscription(&mut self) {
+        let request = self.map.take_changes();
+        if let Some((line, _)) = &self.subscription {
+            line.send(request).await;
+        }
+    }
+
+    /// Expires timed-out lookups, and switches to another scheduler if the current one is unresponsive.
+    async fn check_pending_lookups(&mut self) {
+        let now = Instant::now();
+        for address in self.pending.expire(now) {
+            self.map.unsubscribe(address);
+        }
+        let oldest = self.pending.oldest();
+        self.subscription.take_if(|(_, since)| {
+            oldest.is_some_and(|asked| now - asked.max(*since) > SCHEDULER_REPLY_TIMEOUT)
+        });
+        self.flush_subscription().await;
+    }
+
+    async fn unsubscribe_idle(&mut self) {
+        match self.network.forwarding_tables().await {
+            Ok(tables) => {
+                let idle = tables.remote.into_iter().map(|(address, remote)| (address, remote.idle));
+                let left = self.map.unsubscribe_idle(&idle.collect());
+                self.sync_addresses(left).await;
+            }
+            Err(error) => tracing::warn!(
+                "failed to read the kernel's tables to find idle addresses: {:#}",
+                anyhow!(error)
+            ),
+        }
+    }
+}
+
+/// Logs a failed kernel update. The next lookup of the address retries the update.
+fn warn<E: std::error::Error + Send + Sync + 'static>(address: Ipv4Addr, result: Result<(), E>) {
+    if let Err(error) = result {
+        tracing::warn!(%address, "failed to update the kernel's entry for the endpoint: {:#}", anyhow!(error));
+    }
+}

@@ -1,0 +1,58 @@
+//! Address lookups that are waiting for a scheduler to report the endpoint's location.
+
+use container_network::EndpointMiss;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long an address lookup stays pending. ARP gives up after three seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum total size of pending lookups in bytes. Further packets are dropped, and their senders retransmit
+/// them.
+const MAX_PENDING_BYTES: usize = 4 << 20;
+
+/// Pending lookups, grouped by destination address.
+#[derive(Debug, Default)]
+pub(super) struct PendingLookups {
+    addresses: BTreeMap<Ipv4Addr, PendingAddress>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct PendingAddress {
+    since: Instant,
+    lookups: Vec<EndpointMiss>,
+}
+
+impl PendingLookups {
+    /// Queues a lookup, or drops it if the queue is full.
+    pub(super) fn add(&mut self, question: EndpointMiss, now: Instant) {
+        let new = || PendingAddress { since: now, lookups: Vec::new() };
+        let asked = self.addresses.entry(question.address()).or_insert_with(new);
+        if self.bytes + question.size() <= MAX_PENDING_BYTES {
+            self.bytes += question.size();
+            asked.lookups.push(question);
+        }
+    }
+
+    /// Removes and returns the pending lookups for an address.
+    pub(super) fn take(&mut self, address: Ipv4Addr) -> Vec<EndpointMiss> {
+        let questions = self.addresses.remove(&address).map(|asked| asked.lookups).unwrap_or_default();
+        self.bytes -= questions.iter().map(EndpointMiss::size).sum::<usize>();
+        questions
+    }
+
+    /// When the oldest pending lookup was queued.
+    pub(super) fn oldest(&self) -> Option<Instant> {
+        self.addresses.values().map(|asked| asked.since).min()
+    }
+
+    /// Drops the lookups that have timed out, and returns their addresses.
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<Ipv4Addr> {
+        let late = self.addresses.iter().filter(|(_, asked)| now - asked.since > LOOKUP_TIMEOUT);
+        let late: Vec<Ipv4Addr> = late.map(|(address, _)| *address).collect();
+        late.iter().for_each(|address| drop(self.take(*address)));
+        late
+    }
+}

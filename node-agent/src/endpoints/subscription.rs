@@ -1,0 +1,150 @@
+//! The subscription stream on which a scheduler sends endpoint locations and catalog updates.
+//!
+//! Any scheduler can serve the stream. A node picks the first one by hashing its own name, which spreads the
+//! load, and fails over to the next. Schedulers reject subscriptions while they know no leader; once all have
+//! failed, the node accepts stale data.
+
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use anyhow::{Context as _, Result, anyhow};
+use dray_model::LogPosition;
+use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::v1::endpoints_client::EndpointsClient;
+use dray_proto::v1::{EndpointSubscriptionRequest, EndpointUpdateResponse};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Streaming;
+
+/// Timeout for a scheduler to accept the subscription stream.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum and maximum backoff after all schedulers have failed.
+const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// Maximum number of subscription changes queued for the scheduler.
+const REQUEST_QUEUE_CAPACITY: usize = 64;
+
+/// An event on the endpoint subscription stream.
+#[derive(Debug)]
+pub(super) enum SubscriptionEvent {
+    /// A new stream was established. The scheduler knows nothing of earlier subscriptions.
+    Connected(SubscriptionHandle),
+    /// The scheduler sent endpoint locations.
+    Update(EndpointUpdate),
+}
+
+/// Handle for changing the subscribed addresses. Dropping it closes the stream and triggers failover to the
+/// next scheduler.
+#[derive(Debug)]
+pub(super) struct SubscriptionHandle {
+    requests: mpsc::Sender<EndpointSubscriptionRequest>,
+    _open: DropGuard,
+}
+
+impl SubscriptionHandle {
+    /// Sends the addresses to subscribe to and unsubscribe from. Errors are ignored, because the next
+    /// scheduler gets the full set.
+    pub(super) async fn send(&self, request: EndpointSubscription) {
+        if request != EndpointSubscription::default() {
+            let _ = self.requests.send(request.into()).await;
+        }
+    }
+}
+
+/// Keeps a subscription stream open for the lifetime of the agent, failing over between schedulers.
+pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc::Sender<SubscriptionEvent>) {
+    let schedulers = &machine.config.schedulers;
+    let mut next = first_of(schedulers.len(), machine.config.name.as_str());
+    let (mut failures, mut pause) = (0_usize, BACKOFF_RANGE[0]);
+    let mut seen = None;
+    loop {
+        // Once another leader has admitted this node, its log is authoritative, even if it lacks entries seen
+        // on an earlier stream.
+        let assigned = node.assignment().position;
+        let is_current = |reported: &LogPosition| {
+            assigned.is_some_and(|assigned| assigned.leadership == reported.leadership)
+        };
+        seen = LogPosition::latest([seen.filter(is_current), assigned]);
+        let scheduler = schedulers[next % schedulers.len()];
+        // Accept stale data only after every scheduler has failed to provide current data.
+        let accept_old = failures >= schedulers.len();
+        match subscribe(&machine, scheduler, accept_old, &mut seen, &events).await {
+            Ok(()) => (failures, pause) = (0, BACKOFF_RANGE[0]),
+            Err(error) => {
+                tracing::debug!(%scheduler, accept_old, "endpoint subscription failed; trying the next scheduler: {error:#}");
+                failures += 1;
+            }
+        }
+        next += 1;
+        if failures > 0 && failures.is_multiple_of(schedulers.len()) {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(BACKOFF_RANGE[1]);
+        }
+    }
+}
+
+/// The index of the scheduler that a node tries first, derived from the node's name.
+fn first_of(schedulers: usize, node: &str) -> usize {
+    node.bytes().map(usize::from).sum::<usize>() % schedulers
+}
+
+/// Subscribes to a scheduler and forwards its updates. Fails if no update arrived. A scheduler whose log
+/// lacks `seen` rejects the subscription.
+async fn subscribe(
+    machine: &Machine,
+    scheduler: SocketAddr,
+    allow_stale: bool,
+    seen: &mut Option<LogPosition>,
+    events: &mpsc::Sender<SubscriptionEvent>,
+) -> Result<()> {
+    let channel = machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
+    let (requests, wished) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+    requests
+        .send(
+            EndpointSubscription {
+                seen: *seen,
+                allow_stale,
+                catalog: true,
+                ..EndpointSubscription::default()
+            }
+            .into(),
+        )
+        .await?;
+    let mut client = EndpointsClient::new(channel);
+    let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;
+    let reported = reported.context("timed out waiting for the scheduler")??.into_inner();
+    let closed = CancellationToken::new();
+    let line = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
+    events.send(SubscriptionEvent::Connected(line)).await?;
+    listen(reported, &closed, seen, events).await
+}
+
+async fn listen(
+    mut updates: Streaming<EndpointUpdateResponse>,
+    closed: &CancellationToken,
+    seen: &mut Option<LogPosition>,
+    events: &mpsc::Sender<SubscriptionEvent>,
+) -> Result<()> {
+    let mut has_received = false;
+    loop {
+        // Cancel-safe: if a partly read update is lost, the next scheduler sends it again.
+        let heard = tokio::select! {
+            heard = updates.message() => heard,
+            () = closed.cancelled() => return Err(anyhow!("scheduler did not resolve an address in time")),
+        };
+        match heard {
+            Ok(Some(places)) => {
+                let places = EndpointUpdate::try_from(places)?;
+                *seen = LogPosition::latest([*seen, places.position]);
+                events.send(SubscriptionEvent::Update(places)).await?;
+            }
+            Ok(None) | Err(_) if has_received => return Ok(()),
+            Ok(None) => return Err(anyhow!("scheduler closed the stream")),
+            Err(status) => return Err(anyhow!("{}: {}", status.code(), status.message())),
+        }
+        has_received = true;
+    }
+}

@@ -1,0 +1,220 @@
+//! The containers of an instance.
+//!
+//! The main container is named after the instance (`site-0@3`), so a single-container task needs no extra
+//! state. Each secondary container (sidecar or init container) is a separate runtime container
+//! (`site-0@3.writer`) with its own shim, cgroup and directories. The container list is written to disk
+//! before the first container is created, so the agent can find them all without an assignment.
+
+use super::{remove_file, runtime_id};
+use crate::machine::{Machine, private_dir};
+use agent_core::multi_container::{ExitCause, ExitedContainer};
+use anyhow::{Context as _, Result};
+use dray_linux::file::replace_file_durably;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::spec::Container;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// File in a secondary container's directory recording that it has finished while the task keeps running.
+const FINISHED_FILE: &str = "finished.json";
+
+/// File in a restarted sidecar's directory that holds its number of consecutive earlier exits.
+const EXITS_FILE: &str = "exits.json";
+
+/// File in the main container's directory recording which container caused the task to exit.
+const CAUSE_FILE: &str = "cause.json";
+
+/// Identifies one container of an instance.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct InstanceContainer {
+    pub(crate) instance: InstanceId,
+    /// Zero for the main container. Secondary containers follow in template order.
+    pub(crate) number: u32,
+    /// The container's name in the template. May be empty in a single-container task.
+    pub(crate) name: String,
+}
+
+/// A value that names a container on this node: a [`InstanceContainer`], or an instance ID, which stands for the main
+/// container.
+pub(crate) trait ContainerName: fmt::Display + Sync {}
+
+impl ContainerName for InstanceId {}
+impl ContainerName for InstanceContainer {}
+
+impl fmt::Display for InstanceContainer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.instance, self.suffix())
+    }
+}
+
+impl InstanceContainer {
+    /// The main container of an instance.
+    pub(crate) fn main(id: &InstanceId) -> InstanceContainer {
+        InstanceContainer { instance: id.clone(), number: 0, name: String::new() }
+    }
+
+    /// Lists the containers in a task's template with their specs, main container first.
+    pub(crate) fn containers<'a>(
+        id: &InstanceId,
+        task: &'a TaskAssignment,
+    ) -> Vec<(InstanceContainer, &'a Container)> {
+        let containers = [task.template.container()].into_iter().chain(task.template.secondary_containers());
+        let member =
+            |name: &String, number| InstanceContainer { instance: id.clone(), number, name: name.clone() };
+        containers.zip(0..).map(|(one, number)| (member(&one.name, number), one)).collect()
+    }
+
+    /// Lists the containers in a task's template, each with a copy of the task reduced to that single
+    /// container.
+    pub(crate) fn all_of(id: &InstanceId, task: &TaskAssignment) -> Vec<(InstanceContainer, TaskAssignment)> {
+        InstanceContainer::containers(id, task)
+            .into_iter()
+            .map(|(member, one)| (member, task.with_only(one)))
+            .collect()
+    }
+
+    /// Looks up a task's container by name. An empty name selects the main container.
+    pub(crate) fn named(
+        id: &InstanceId,
+        task: &TaskAssignment,
+        name: &str,
+    ) -> Result<(InstanceContainer, TaskAssignment)> {
+        let found = InstanceContainer::all_of(id, task)
+            .into_iter()
+            .find(|(member, _)| name.is_empty() || member.name == name);
+        found.with_context(|| {
+            let names: Vec<&str> = task.template.containers.iter().map(|one| one.name.as_str()).collect();
+            format!("task {} has no container {name:?}; choose one of: {}", id.task, names.join(", "))
+        })
+    }
+
+    pub(crate) fn is_main(&self) -> bool {
+        self.number == 0
+    }
+
+    /// The container's name, or `None` for the main container.
+    pub(crate) fn secondary_name(&self) -> Option<&str> {
+        (!self.is_main()).then_some(&self.name)
+    }
+
+    /// The suffix of this container's directory names: `.NAME`, or empty for the main container.
+    pub(super) fn suffix(&self) -> String {
+        self.secondary_name().map(|name| format!(".{name}")).unwrap_or_default()
+    }
+
+    /// Prefixes an error with the container's name, unless this is the main container.
+    pub(crate) fn error_context(&self, error: anyhow::Error) -> anyhow::Error {
+        if self.is_main() { error } else { error.context(format!("container {}", self.name)) }
+    }
+
+    /// The exit record of a secondary container that has finished while the task keeps running.
+    pub(crate) fn finished(&self, machine: &Machine) -> Option<ExitedContainer> {
+        self.secondary_name().and_then(|_| read(&file(machine, self, FINISHED_FILE)).ok()?)
+    }
+
+    /// Records that this secondary container has finished while the task keeps running.
+    pub(crate) fn record_finished(&self, machine: &Machine, finished: &ExitedContainer) -> Result<()> {
+        let path = file(machine, self, FINISHED_FILE);
+        // No fsync: this is written during a freeze, and the task would not survive a power loss anyway.
+        dray_linux::file::replace_file(&path, &serde_json::to_vec(finished)?)
+            .with_context(|| format!("failed to write {}", path.display()))
+    }
+
+    /// Number of consecutive exits of a sidecar before its current run.
+    pub(crate) fn earlier_exits(&self, machine: &Machine) -> u32 {
+        read(&file(machine, self, EXITS_FILE)).ok().flatten().unwrap_or(0)
+    }
+
+    /// Records [`InstanceContainer::earlier_exits`], which determines the next restart backoff.
+    pub(crate) fn record_earlier_exits(&self, machine: &Machine, exits: u32) -> Result<()> {
+        write(&file(machine, self, EXITS_FILE), &exits)
+    }
+}
+
+/// Parses the instance ID from the runtime name of a main or secondary container.
+pub(crate) fn instance_of(name: &str) -> Option<InstanceId> {
+    name.split('.').next()?.parse().ok()
+}
+
+/// All containers of an instance, main container first.
+pub(crate) fn list_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
+    let Some(names) = read::<Vec<String>>(&list_file(machine, id))? else {
+        return Ok(vec![InstanceContainer::main(id)]);
+    };
+    Ok(names
+        .into_iter()
+        .zip(0..)
+        .map(|(name, number)| InstanceContainer { instance: id.clone(), number, name })
+        .collect())
+}
+
+/// The containers of an instance that have not finished, main container first. Only these are frozen and
+/// migrated.
+pub(crate) fn active_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
+    Ok(list_containers(machine, id)?
+        .into_iter()
+        .filter(|member| member.finished(machine).is_none())
+        .collect())
+}
+
+/// Writes an instance's container list to disk. A single-container task needs no list.
+pub(crate) fn write_container_list(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+    let names: Vec<String> =
+        InstanceContainer::containers(id, task).into_iter().map(|(member, _)| member.name).collect();
+    private_dir(&list_dir(machine))?;
+    write(&list_file(machine, id), &names)
+}
+
+/// Removes an instance's container list. Call this after all its containers have been removed.
+pub(crate) fn remove_container_list(machine: &Machine, id: &InstanceId) -> Result<()> {
+    remove_file(&list_file(machine, id))
+}
+
+/// The recorded cause of a task's exit: a secondary container's exit, or a kill by the agent.
+pub(crate) fn exit_cause(machine: &Machine, id: &InstanceId) -> Option<ExitCause> {
+    cause_files(machine, id).iter().find_map(|file| read(file).ok()?)
+}
+
+/// Records which container caused the task to exit. The first recorded cause wins.
+pub(crate) fn record_exit_cause(machine: &Machine, id: &InstanceId, first: &ExitCause) -> Result<()> {
+    let [durable, spare] = cause_files(machine, id);
+    if exit_cause(machine, id).is_some() {
+        Ok(())
+    } else {
+        write(&durable, first).or_else(|_| write(&spare, first))
+    }
+}
+
+/// Paths of the exit cause file: on disk, and a fallback in the run directory for when the disk is full.
+fn cause_files(machine: &Machine, id: &InstanceId) -> [PathBuf; 2] {
+    [file(machine, id, CAUSE_FILE), machine.runtime.instance_run_dir(&runtime_id(id)).join(CAUSE_FILE)]
+}
+
+fn list_dir(machine: &Machine) -> PathBuf {
+    machine.config.data_dir.join("members")
+}
+
+fn list_file(machine: &Machine, id: &InstanceId) -> PathBuf {
+    list_dir(machine).join(id.to_string())
+}
+
+pub(super) fn file(machine: &Machine, id: &impl ContainerName, name: &str) -> PathBuf {
+    machine.runtime.instance_dir(&runtime_id(id)).join(name)
+}
+
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        bytes => bytes.with_context(|| format!("failed to read {}", path.display()))?,
+    };
+    serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", path.display()))
+}
+
+pub(super) fn write(path: &Path, value: &impl Serialize) -> Result<()> {
+    replace_file_durably(path, &serde_json::to_vec(value)?)
+        .with_context(|| format!("failed to write {}", path.display()))
+}

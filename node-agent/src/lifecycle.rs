@@ -1,0 +1,96 @@
+//! Container lifecycle: creates, starts, watches, stops and removes containers.
+
+mod bundle;
+mod check;
+mod lease;
+mod multi_container;
+mod network;
+mod node_limits;
+mod pause;
+mod remove;
+mod resize;
+mod restart;
+mod sandbox;
+mod start;
+mod stop;
+mod watch;
+mod workers;
+
+pub(crate) use check::check;
+pub(crate) use lease::{lease, renew};
+pub(crate) use multi_container::{kill_sidecars, observe_containers, watch_sidecar, watch_sidecars};
+pub(crate) use network::{PacketBuffers, allow_ping, connect, init_of, return_packets};
+pub(crate) use node_limits::enforce_node_limits;
+pub(crate) use pause::{pause, recover_pause, unpause};
+pub(crate) use remove::remove;
+pub(crate) use resize::resize;
+pub(crate) use restart::{restart_sidecar, stop_sidecar};
+pub(crate) use start::{prepare, start};
+pub(crate) use stop::stop;
+pub(crate) use watch::{lost_exit, model_exit, watch, watch_after};
+
+use crate::contact::LeaderContact;
+use crate::handle::NodeHandle;
+use crate::images::Images;
+use crate::instance::InstanceMap;
+use crate::machine::Machine;
+use crate::network_policy::PolicyEnforcer;
+use crate::secrets::Secrets;
+use crate::send::MigrationSource;
+use anyhow::{Context as _, Result};
+use dray_model::ids::InstanceId;
+use std::sync::Arc;
+use tokio_util::task::TaskTracker;
+
+/// Shared state for creating, starting, stopping and removing containers. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Lifecycle {
+    pub(crate) machine: Machine,
+    pub(crate) node: NodeHandle,
+    contact: Arc<LeaderContact>,
+    images: Images,
+    pub(crate) secrets: Secrets,
+    /// The migration source, which must release a frozen container before the container is removed.
+    source: MigrationSource,
+    /// Signals when the firewall covers a container, so that its network can be connected.
+    policy: PolicyEnforcer,
+    /// Tracks the blocking threads that create resources for each instance.
+    pub(crate) workers: InstanceMap<TaskTracker>,
+    /// Instances whose main container has exited while this agent keeps their sidecars running and watched.
+    survivors: InstanceMap<()>,
+    /// Packets buffered for containers that are restored but not yet resumed.
+    pub(crate) packets: InstanceMap<PacketBuffers>,
+}
+
+impl Lifecycle {
+    pub(crate) fn new(
+        contact: &Arc<LeaderContact>,
+        images: &Images,
+        source: &MigrationSource,
+        reach: &PolicyEnforcer,
+    ) -> Lifecycle {
+        Lifecycle {
+            machine: images.machine.clone(),
+            node: images.node.clone(),
+            contact: contact.clone(),
+            images: images.clone(),
+            secrets: Secrets::new(&images.machine),
+            source: source.clone(),
+            policy: reach.clone(),
+            workers: InstanceMap::default(),
+            survivors: InstanceMap::default(),
+            packets: InstanceMap::default(),
+        }
+    }
+
+    /// Runs blocking work that creates resources for an instance. Removal of the instance waits for the work
+    /// to finish.
+    pub(crate) async fn run_tracked<T, F>(&self, id: &InstanceId, work: F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: FnOnce(&Machine) -> Result<T> + Send + 'static,
+    {
+        let machine = self.machine.clone();
+        self.workers.spawn(id, move || work(&machine)).await.context("worker thread panicked")?
+    }
+}

@@ -1,0 +1,325 @@
+//! Builds the runtime bundle (OCI spec, layers, cgroup, mounts) for a container from its task assignment and
+//! image.
+//!
+//! Only directory paths depend on the node, so the source and target of a migration create identical
+//! containers.
+
+use super::Lifecycle;
+use super::sandbox::{confine, id_map, resolve_seed_paths};
+use crate::instance::{
+    InstanceContainer, VolumeContents, cpu_shares, fill_volumes, first_generation, open_volumes, runtime_id,
+};
+use crate::machine::{Config, Machine};
+use anyhow::{Context as _, Result, bail, ensure};
+use container_image::{ImageConfig, ImageFiles};
+use container_network::address::host_end_name;
+use container_runtime::{
+    Bundle, CgroupLimits, ContainerRole, CpuQuota, LogLimits, Mount, SeedContent, SeedFile, SpecOverrides,
+    bind_shared, build_spec,
+};
+use dray_model::assignment::{ImageAssignment, TaskAssignment};
+use dray_model::ids::InstanceId;
+use dray_model::resources::ResourceAmounts;
+use dray_model::sandbox::IoLimits;
+use dray_model::spec::{Container, HostPath, Resources};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+/// The period of CPU quotas, in µs. This is the kernel's default.
+const CPU_PERIOD_US: u64 = 100_000;
+/// The node's init process for `init: true`, from Debian's package `tini`. Docker uses the same one.
+const HOST_INIT: &str = "/usr/bin/tini-static";
+/// Where a container sees its copy of [`HOST_INIT`].
+const CONTAINER_INIT: &str = "/.dray-init";
+
+/// Builds one container's bundle from its unpacked image layers. `task` must contain only this container.
+pub(super) async fn bundle(
+    lifecycle: &Lifecycle,
+    member: &InstanceContainer,
+    task: &TaskAssignment,
+    layers: Vec<PathBuf>,
+    contents: VolumeContents,
+) -> Result<Bundle> {
+    let id = &member.instance;
+    let base = lifecycle.machine.root_id(task.ip)?;
+    let (container, image) = (task.template.container().clone(), task.image.clone());
+    let (secrets, fetched) =
+        (lifecycle.secrets.clone(), lifecycle.secrets.fetch(id, task, &container).await?);
+    let (instance, own_id, task) = (runtime_id(member), id.clone(), task.clone());
+    let make = move |machine: &Machine| {
+        let image = image_config(machine, image.as_ref())?;
+        let user =
+            container.user.clone().or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
+        let mut mounts = open_volumes(machine, &own_id, &task, contents)?;
+        mounts.extend(host_directories(machine, &container)?);
+        // Mount secret and config files last, because they may be located inside the other mounts.
+        let provided = secrets.provide(&fetched)?;
+        mounts.extend(provided.mounts);
+        let limits = limits(container.resources, machine.cpu_limit_millis());
+        let oom_score_adj = Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
+        let mut own =
+            SpecOverrides { mounts, limits, oom_score_adj, ..overrides(&container, &image, &own_id) };
+        let init = container.init.then(|| add_init(&mut own, contents)).transpose()?;
+        let files = ImageFiles::new(&layers);
+        if contents == VolumeContents::Local {
+            fill_volumes(machine, &own_id, &container, files)?;
+        }
+        let spec = build_spec(&Default::default(), &confine(own, &container, files))?;
+        let idmap = Some(id_map(base, user.as_deref(), files)?);
+        let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
+        let mut files = resolve_seed_paths(seeds, files);
+        files.push(first_generation()?);
+        files.extend(init);
+        let cgroup = if container.io_limits == IoLimits::default() {
+            machine.cgroups.instance(&instance)
+        } else {
+            machine.cgroups.instance_with_io(&instance)
+        };
+        Ok(Bundle {
+            spec,
+            user,
+            idmap,
+            layers,
+            writable_dir: machine.runtime.instance_dir(&instance).join("writable"),
+            cgroup,
+            role: ContainerRole::Standalone,
+            logs: LogLimits::default(),
+            link: Some(host_end_name(&own_id.to_string())),
+            files,
+            secret_env: provided.env,
+            instance,
+        })
+    };
+    lifecycle.run_tracked(id, make).await
+}
+
+/// Runs the container's command under an init process. Returns the file to copy into the container.
+fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<SeedFile> {
+    ensure!(
+        contents != VolumeContents::Local || Path::new(HOST_INIT).exists(),
+        "`init: true` needs {HOST_INIT} on the node: install the package `tini`"
+    );
+    // With -s, tini also reaps orphans if it isn't PID 1, as with `shareProcessNamespace`.
+    overrides.entrypoint.get_or_insert_default().splice(..0, [CONTAINER_INIT, "-s", "--"].map(String::from));
+    Ok(SeedFile { path: CONTAINER_INIT.into(), content: SeedContent::Executable(HOST_INIT.into()) })
+}
+
+/// Validates a container's `hostPaths` against the directories that this node allows, and returns their bind
+/// mounts.
+fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Mount>> {
+    let Config { host_paths, shared_paths, .. } = &machine.config;
+    let mount = |wanted: &HostPath| {
+        let (path, read_only) = (Path::new(&wanted.path), wanted.read_only);
+        let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
+        let offer =
+            offer.with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
+        ensure!(
+            offer.writable || read_only,
+            "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator to configure \"{0}:rw\"",
+            wanted.path
+        );
+        ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
+        if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path) {
+            bail!(
+                "submount {below} of the host path would not be visible in the container: allow it as a separate host path, and unmount it here"
+            );
+        }
+        Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
+    };
+    container.host_paths.iter().map(mount).collect()
+}
+
+/// Finds a mount point strictly below `dir` (proc_pid_mountinfo(5)).
+fn mounted_below<'m>(mountinfo: &'m str, dir: &Path) -> Option<&'m str> {
+    let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
+    points.find(|point| Path::new(point).starts_with(dir) && Path::new(point) != dir)
+}
+
+fn image_config(machine: &Machine, image: Option<&ImageAssignment>) -> Result<ImageConfig> {
+    let image = image.context("image not found in the cluster")?;
+    Ok(machine.images.image(&image.digest.parse()?)?.config)
+}
+
+/// The image's `StopSignal`, if it has one.
+pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) -> Option<String> {
+    image_config(machine, image).ok()?.stop_signal
+}
+
+pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &InstanceId) -> SpecOverrides {
+    let own = !container.command.is_empty();
+    let entrypoint = if own { &container.command } else { &image.entrypoint };
+    let args = match (container.args.is_empty(), own) {
+        (false, _) => container.args.clone(),
+        (true, true) => Vec::new(),
+        (true, false) => image.command.clone(),
+    };
+    let hostname = format!("HOSTNAME={}", id.task);
+    let terminal = container.tty.then(|| "TERM=xterm".to_owned());
+    let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
+    let own_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
+    let image_dir = Some(&image.working_dir).filter(|dir| !dir.is_empty());
+    SpecOverrides {
+        entrypoint: Some(entrypoint.clone()),
+        args: Some(args),
+        env: [hostname].into_iter().chain(terminal).chain(image_env).chain(own_env).collect(),
+        cwd: container.working_dir.as_ref().or(image_dir).map(PathBuf::from),
+        stdin: container.stdin,
+        terminal: container.tty,
+        hostname: Some(id.task.to_string()),
+        ..SpecOverrides::default()
+    }
+}
+
+/// Ranks containers for the OOM killer like Kubernetes' QoS classes: those without a memory request are
+/// killed first, then those furthest above their request. The kernel adds each process's share of memory, in
+/// thousandths. A container that can't exceed its request gets zero, because a lower value needs a capability
+/// that root lacks on some nodes.
+fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64) -> i32 {
+    let Some(request) = requests.memory.or(limits.memory) else { return 1000 };
+    let reserved_permille =
+        i32::try_from(request.0.saturating_mul(1000) / capacity_bytes.max(1)).unwrap_or(1000);
+    if limits.memory.is_some_and(|limit| limit <= request) {
+        0
+    } else {
+        (1000 - reserved_permille).clamp(2, 999)
+    }
+}
+
+/// Converts a limit in millicores to a CPU quota. `None` means unlimited.
+pub(super) fn cpu_quota(millis: Option<u64>) -> CpuQuota {
+    // The kernel's minimum quota is 1 ms.
+    CpuQuota {
+        quota_us: millis.map(|millis| (millis * CPU_PERIOD_US / 1000).max(1000)),
+        period_us: CPU_PERIOD_US,
+    }
+}
+
+/// Converts resources to cgroup limits. The CPU limit is capped at the node's, because cgroup v1 rejects a
+/// quota above the parent's.
+pub(super) fn limits(
+    Resources { requests, limits }: Resources,
+    node_cpu_millis: Option<u64>,
+) -> CgroupLimits {
+    let some = |amount: u64| Some(amount).filter(|amount| *amount > 0);
+    let (asked, most) = (ResourceAmounts::from(requests), ResourceAmounts::from(limits));
+    CgroupLimits {
+        cpu_shares: Some(cpu_shares(Resources { requests, limits })),
+        cpu_quota_us: cpu_quota(some(most.cpu_millis.min(node_cpu_millis.unwrap_or(u64::MAX)))).quota_us,
+        cpu_period_us: some(most.cpu_millis).map(|_| CPU_PERIOD_US),
+        memory_bytes: some(most.memory_bytes),
+        memory_reservation_bytes: some(asked.memory_bytes),
+        pids: some(most.pids),
+    }
+}
+
+/// Generates `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. They replace the image's files, but are
+/// skipped where a mount covers them.
+fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Container) -> Vec<SeedFile> {
+    let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
+    let mut mounted = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path));
+    if mounted.any(|dir| Path::new("/etc").starts_with(dir)) {
+        return Vec::new();
+    }
+    let name = id.task.to_string();
+    let file =
+        |path: &str, content: String| SeedFile { path: path.into(), content: SeedContent::Text(content) };
+    let mut seeds = vec![
+        file("/etc/hostname", format!("{name}\n")),
+        file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{name}\n")),
+        // DNS is down for a second or two while the agent restarts. musl treats the timeout as the total for
+        // all attempts.
+        file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
+    ];
+    seeds.retain(|seed| !container.files.iter().any(|file| seed.path.starts_with(&file.path)));
+    seeds
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::Quantities;
+
+    fn container(value: serde_json::Value) -> Container {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn image() -> ImageConfig {
+        ImageConfig {
+            entrypoint: vec!["/entry".into()],
+            command: vec!["default".into()],
+            env: vec![("A".into(), "1".into())],
+            working_dir: "/image".into(),
+            ..ImageConfig::default()
+        }
+    }
+
+    #[test]
+    fn command_overrides_image_entrypoint_and_args() {
+        let id = "redis-0@1".parse().unwrap();
+        let table = [
+            (serde_json::json!({}), vec!["/entry"], vec!["default"]),
+            (serde_json::json!({"args": ["x"]}), vec!["/entry"], vec!["x"]),
+            (serde_json::json!({"command": ["/own"]}), vec!["/own"], vec![]),
+            (serde_json::json!({"command": ["/own"], "args": ["x"]}), vec!["/own"], vec!["x"]),
+        ];
+        for (mut value, entrypoint, args) in table {
+            value["name"] = "main".into();
+            value["image"] = "redis:7".into();
+            let made = overrides(&container(value), &image(), &id);
+            assert_eq!(
+                (made.entrypoint.unwrap(), made.args.unwrap()),
+                (
+                    entrypoint.into_iter().map(String::from).collect::<Vec<_>>(),
+                    args.into_iter().map(String::from).collect::<Vec<_>>(),
+                )
+            );
+        }
+    }
+
+    #[test]
+    fn finds_submounts() {
+        let mounts = "21 1 8:1 / / rw - ext4 x rw\n30 21 0:5 / /srv rw - tmpfs x rw\n31 30 0:6 / /srv/disk1 rw - tmpfs x rw\n";
+        for (dir, below) in [("/srv", Some("/srv/disk1")), ("/srv/disk1", None), ("/srv/disk", None)] {
+            assert_eq!(mounted_below(mounts, Path::new(dir)), below, "{dir}");
+        }
+    }
+
+    #[test]
+    fn converts_limits_to_kernel_units() {
+        let requests = Quantities { cpu: Some("250m".parse().unwrap()), ..Quantities::default() };
+        let most = Quantities {
+            cpu: Some("1.5".parse().unwrap()),
+            memory: Some("64Mi".parse().unwrap()),
+            pids: Some(9),
+        };
+        let resources = Resources { requests, limits: most };
+        assert_eq!(limits(resources, Some(500)).cpu_quota_us, Some(50_000));
+        let made = limits(resources, None);
+        assert_eq!((made.cpu_shares, made.cpu_quota_us), (Some(256), Some(150_000)));
+        assert_eq!((made.memory_bytes, made.pids), (Some(64 << 20), Some(9)));
+        assert_eq!(
+            limits(Resources::default(), Some(500)),
+            CgroupLimits { cpu_shares: Some(10), ..CgroupLimits::default() }
+        );
+    }
+
+    #[test]
+    fn oom_score_is_highest_without_request() {
+        let memory = |mib: Option<u64>| Quantities {
+            memory: mib.map(|mib| dray_model::MemoryBytes(mib << 20)),
+            ..Quantities::default()
+        };
+        for (request, limit, score) in [
+            (None, None, 1000),
+            (Some(16), None, 969),
+            (Some(256), Some(400), 500),
+            (Some(320), Some(320), 0),
+            (None, Some(64), 0),
+        ] {
+            assert_eq!(
+                oom_score_adj(Resources { requests: memory(request), limits: memory(limit) }, 512 << 20),
+                score
+            );
+        }
+    }
+}

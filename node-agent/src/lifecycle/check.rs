@@ -1,0 +1,324 @@
+//! Statically checks a container spec against its image for startup errors. A scheduler requests this before
+//! accepting a manifest.
+//!
+//! Nothing is run or mounted. Only certain failures are rejected: a command inside a volume, for example, may
+//! or may not exist.
+
+use super::bundle::overrides;
+use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
+use crate::machine::Machine;
+use anyhow::{Context as _, Result};
+use container_image::{ImageConfig, ImageFiles};
+use container_runtime::{
+    IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities, user_ids,
+};
+use dray_model::signal::signal_number;
+use dray_model::spec::Container;
+use dray_proto::v1::{CheckContainerResponse, FieldViolation};
+use rustix::process::{Resource, getrlimit};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// How much of a script the kernel reads to find its interpreter (execve(2)).
+const SCRIPT_HEAD_BYTES: u64 = 256;
+/// Maximum number of an image's `VOLUME` entries that are checked.
+const MAX_CHECKED_VOLUMES: usize = 16;
+
+/// Checks a container spec against its image, which must be present on this node.
+pub(crate) fn check(
+    machine: &Machine,
+    container: &Container,
+    digest: &str,
+) -> Result<CheckContainerResponse> {
+    let image = machine.images.image(&digest.parse()?)?;
+    let layers = machine.images.stack(&image, &machine.limits.image)?;
+    let mut found = check_files(container, &image.config, ImageFiles::new(&layers))?;
+    let limits = container.ulimits.nofile.zip(getrlimit(Resource::Nofile).maximum);
+    found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
+        let node = &machine.config.name;
+        format!(
+            "ulimits.nofile is {wanted}, but node {node} allows only {most}: raise LimitNOFILE for its agent"
+        )
+    }));
+    Ok(found)
+}
+
+fn check_files(
+    container: &Container,
+    image: &ImageConfig,
+    files: ImageFiles<'_>,
+) -> Result<CheckContainerResponse> {
+    let mut own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
+    // Mounts are checked below, each with its field.
+    own.mounts.clear();
+    let process =
+        build_spec(&Default::default(), &own)?.process().clone().context("OCI spec has no process")?;
+    let root = RootView::new(container, files);
+    let user = container.user.as_ref().unwrap_or(&image.user);
+    let ids = id_map(0, Some(user), files)?;
+    let knows_path =
+        !container.env.iter().any(|variable| variable.name == "PATH" && variable.source.is_some());
+    let mut problems = vec![
+        ("command".to_owned(), root.command_problem(&process).filter(|_| knows_path)),
+        ("user".to_owned(), root.user_problem(user, ids)?),
+        ("workingDir".to_owned(), root.resolve(process.cwd()).and_then(|dir| file_in_the_way(files, &dir))),
+    ];
+    let mounted: Vec<PathBuf> = mounted_directories(container).map(|(_, dir)| dir.into()).collect();
+    problems.extend(
+        mounted_directories(container)
+            .map(|(field, dir)| (field, root.mount_problem(dir.as_ref(), &mounted))),
+    );
+    let violations =
+        problems.into_iter().filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
+    let lacking = used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
+    let warning =
+        lacking.map(|id| format!("{}; files with that ID will be owned by nobody", unmapped_id_message(id)));
+    let unkept =
+        image.volumes.iter().take(MAX_CHECKED_VOLUMES).filter(|dir| root.resolve(dir.as_ref()).is_some());
+    let unkept = unkept.map(|dir| format!("the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume or a tmpfs there"));
+    let signal = image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
+        format!("the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless `stopSignal` is set")
+    });
+    Ok(CheckContainerResponse {
+        violations: violations.collect(),
+        warnings: warning.into_iter().chain(unkept).chain(signal).collect(),
+    })
+}
+
+/// A container's mount paths, each with the manifest field that sets it.
+fn mounted_directories(container: &Container) -> impl Iterator<Item = (String, &String)> {
+    let lists: [(_, Vec<_>); 3] = [
+        ("volumes", container.volumes.iter().map(|volume| &volume.mount_path).collect()),
+        ("hostPaths", container.host_paths.iter().map(|host| &host.mount_path).collect()),
+        ("tmpfs", container.tmpfs.iter().map(|tmpfs| &tmpfs.mount_path).collect()),
+    ];
+    lists.into_iter().flat_map(|(list, dirs)| {
+        dirs.into_iter().enumerate().map(move |(i, dir)| (format!("{list}[{i}].mountPath"), dir))
+    })
+}
+
+/// A container's root filesystem, as far as it can be predicted from the image.
+struct RootView<'a> {
+    files: ImageFiles<'a>,
+    /// Mount points, whose contents are unknown.
+    covered: Vec<PathBuf>,
+}
+
+impl<'a> RootView<'a> {
+    fn new(container: &Container, files: ImageFiles<'a>) -> Self {
+        let own = mounted_directories(container)
+            .map(|(_, dir)| dir)
+            .chain(container.files.iter().map(|file| &file.path));
+        let own = own.map(|path| files.resolve(path.as_ref(), &[]));
+        RootView { files, covered: own.chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect() }
+    }
+
+    /// Resolves a path through the image's symlinks. Returns `None` if the path leads into a mount.
+    fn resolve(&self, path: &Path) -> Option<PathBuf> {
+        Some(self.files.resolve(path, &self.covered))
+            .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
+    }
+
+    fn command_problem(&self, process: &ProcessSpec) -> Option<String> {
+        let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty()) else {
+            return Some("no command specified, and the image has no default: set `command`".into());
+        };
+        let mut problem = format!(
+            "command not found in image: {name}; {}",
+            match name.contains(' ') {
+                true => "write each argument as a separate list item, or use [sh, -c, \"...\"]",
+                false => "specify the path of an executable in the image",
+            }
+        );
+        for candidate in command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
+        {
+            let path = self.resolve(&candidate)?;
+            match self.files.metadata(&path) {
+                Some(found) if found.is_file() && found.mode() & 0o111 != 0 => {
+                    return self.executable_problem(&path, process);
+                }
+                Some(_) => {
+                    problem =
+                        format!("command is not executable in image: {name}; it must be a file with mode +x")
+                }
+                None => {}
+            }
+        }
+        Some(problem)
+    }
+
+    fn executable_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
+        let is_no_init = |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
+        if path.ends_with("lib/systemd/systemd") && !process.args().iter().flatten().any(is_no_init) {
+            return Some("systemd can't run as PID 1, because containers may not mount filesystems or create cgroups: \
+            set `command` to the service's binary, and run each service in its own container".into());
+        }
+        let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
+        if !missing.is_empty() {
+            return Some(format!(
+                "{} has file capabilities that the container lacks: add {missing} to \
+                `securityContext.capabilities.add`, or remove them from the file",
+                path.display()
+            ));
+        }
+        let head = self.files.head(path, SCRIPT_HEAD_BYTES).ok()?;
+        let interpreter = interpreter(&head)?;
+        let is_missing = self.files.metadata(&self.resolve(&process.cwd().join(interpreter))?).is_none();
+        let advice = if interpreter.ends_with('\r') {
+            "save the script with Unix line endings"
+        } else {
+            "change the `#!` line"
+        };
+        is_missing.then(|| {
+            format!("the interpreter {interpreter:?} of {} is not in the image: {advice}", path.display())
+        })
+    }
+
+    fn user_problem(&self, user: &str, ids: IdMap) -> Result<Option<String>> {
+        if ["/etc/passwd", "/etc/group"].iter().any(|list| self.resolve(list.as_ref()).is_none()) {
+            return Ok(None);
+        }
+        let [passwd, group] = accounts(self.files)?;
+        Ok(match user_ids(user, &passwd, &group) {
+            Ok(needed) => needed
+                .into_iter()
+                .find(|id| !ids.has(*id))
+                .map(|id| format!("{}; choose another user", unmapped_id_message(id))),
+            Err(unknown) => Some(format!(
+                "{unknown}; use a name defined in the image, or numeric IDs such as \"1000:1000\""
+            )),
+        })
+    }
+
+    fn mount_problem(&self, dir: &Path, all: &[PathBuf]) -> Option<String> {
+        let real = real_mount_point(self.files, dir, all);
+        if is_reserved(&real) {
+            return Some(format!(
+                "a symlink in the image resolves to {}, where mounts are not allowed",
+                real.display()
+            ));
+        }
+        self.resolve(dir.parent()?)?;
+        file_in_the_way(self.files, dir)
+    }
+}
+
+/// Returns an error message if `dir` or one of its ancestors is a non-directory in the image.
+fn file_in_the_way(files: ImageFiles<'_>, dir: &Path) -> Option<String> {
+    let file = dir.ancestors().find(|path| files.metadata(path).is_some_and(|found| !found.is_dir()))?;
+    Some(format!("{} is a file in the image: choose a directory", file.display()))
+}
+
+/// Parses the interpreter from a script's shebang line.
+fn interpreter(head: &[u8]) -> Option<&str> {
+    let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
+    str::from_utf8(line).ok()?.split([' ', '\t', '\0']).find(|word| !word.is_empty())
+}
+
+fn unmapped_id_message(id: u32) -> String {
+    format!(
+        "ID {id} can't be mapped into the container: up to {} IDs above 65535 are supported, and they replace the IDs from 61100 up",
+        IdMap::HIGH_MAX
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    fn image() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for (path, mode, content) in [
+            ("usr/bin/sh", 0o755, ""),
+            ("usr/bin/ping", 0o755, ""),
+            ("usr/bin/script", 0o755, "#! /bin/sh -e\n"),
+            ("usr/bin/windows", 0o755, "#!/bin/sh\r\n"),
+            ("lib/systemd/systemd", 0o755, ""),
+            ("etc/passwd", 0o644, "app:x:1000680000:0::/:/bin/sh\n"),
+        ] {
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, content).unwrap();
+            fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+        }
+        symlink("/proc/sys", dir.path().join("trap")).unwrap();
+        symlink("usr/bin", dir.path().join("bin")).unwrap();
+        symlink("/lib/systemd/systemd", dir.path().join("bin/init")).unwrap();
+        let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
+        let flags = rustix::fs::XattrFlags::empty();
+        rustix::fs::setxattr(dir.path().join("bin/ping"), "security.capability", &net_raw, flags).unwrap();
+        dir
+    }
+
+    #[test]
+    fn warns_about_invalid_stop_signal() {
+        let dir = image();
+        let container =
+            serde_json::from_value(json!({"name": "main", "image": "app:1", "command": ["sh"]})).unwrap();
+        for (name, warnings) in [("SIGRTMIN+3", 0), ("SIGFOO", 1)] {
+            let image = ImageConfig { stop_signal: Some(name.into()), ..ImageConfig::default() };
+            let found = check_files(&container, &image, ImageFiles::new(&[dir.path().to_owned()])).unwrap();
+            assert_eq!(found.warnings.iter().filter(|warning| warning.contains(name)).count(), warnings);
+        }
+    }
+
+    #[test]
+    fn rejects_only_certain_failures() {
+        let dir = image();
+        let layers = [dir.path().to_owned()];
+        let volume = |path| json!([{"name": "data", "mountPath": path}]);
+        for (mut container, expected) in [
+            (json!({}), "command: no command"),
+            (json!({"command": ["script"], "user": "app", "workingDir": "/new"}), ""),
+            (json!({"command": ["./sh"], "user": "70000:80000", "workingDir": "/bin"}), ""),
+            (
+                json!({"command": ["sh -c true"]}),
+                "command: command not found in image: sh -c true; write each",
+            ),
+            (json!({"command": ["/etc/passwd"]}), "command: command is not executable"),
+            (json!({"command": ["windows"]}), "command: the interpreter \"/bin/sh\\r\""),
+            (json!({"command": ["init"]}), "command: systemd can't run as PID 1"),
+            (
+                json!({"command": ["ping"]}),
+                "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",
+            ),
+            (json!({"command": ["ping"], "securityContext": {"capabilities": {"add": ["NET_RAW"]}}}), ""),
+            (
+                json!({"command": ["sh"], "tmpfs": [{"mountPath": "/trap/net"}]}),
+                "tmpfs[0].mountPath: a symlink in the image resolves to /proc/sys/net",
+            ),
+            (json!({"command": ["tool"], "volumes": volume("/usr/local")}), ""),
+            (json!({"command": ["sh"], "user": "web"}), "user: user not found"),
+            (json!({"command": ["sh"], "user": "app:web"}), "user: group not found"),
+            (
+                json!({"command": ["sh"], "user": "61100"}),
+                "user: ID 61100 can't be mapped into the container",
+            ),
+            (json!({"command": ["sh"], "user": "web", "volumes": volume("/etc")}), ""),
+            (json!({"command": ["sh"], "workingDir": "/bin/sh/x"}), "workingDir: /usr/bin/sh is a file"),
+            (
+                json!({"command": ["sh"], "volumes": volume("/bin/ping")}),
+                "volumes[0].mountPath: /bin/ping is a file",
+            ),
+        ] {
+            container["name"] = "main".into();
+            container["image"] = "app:1".into();
+            let container = serde_json::from_value(container).unwrap();
+            let found = check_files(&container, &ImageConfig::default(), ImageFiles::new(&layers))
+                .unwrap()
+                .violations;
+            let message = found
+                .iter()
+                .map(|one| format!("{}: {}", one.field, one.problem))
+                .collect::<Vec<_>>()
+                .concat();
+            assert!(
+                message.starts_with(expected) && message.is_empty() == expected.is_empty(),
+                "got {message:?}, expected {expected:?}"
+            );
+        }
+    }
+}

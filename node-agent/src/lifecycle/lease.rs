@@ -1,0 +1,38 @@
+//! Container leases: how long a container may run without leader contact. The shim freezes the container when
+//! its lease expires.
+
+use super::Lifecycle;
+use crate::instance::{InstanceContainer, active_containers, runtime_id};
+use anyhow::{Context as _, Result};
+use container_runtime::Adopted;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+
+/// Returns a task's lease expiry in milliseconds since boot, or `None` if the task needs no lease because it
+/// never restarts on another node. If the lease has expired, waits briefly for a renewal.
+pub(crate) async fn lease(lifecycle: &Lifecycle, task: &TaskAssignment) -> Result<Option<u64>> {
+    if !task.on_node_loss.is_leased() {
+        return Ok(None);
+    }
+    let lease = lifecycle.contact.lease().await;
+    Ok(Some(lease.context("node lease expired: no recent contact with a scheduler")?))
+}
+
+/// Sends the current lease expiry to the shims of an instance.
+pub(crate) async fn renew(lifecycle: Lifecycle, id: InstanceId) {
+    let (name, contact) = (id.clone(), lifecycle.contact.clone());
+    let renewed = lifecycle.machine.blocking(move |machine| {
+        let renew = |member: &InstanceContainer| {
+            if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
+                container.lease(Some(contact.expires_ms()))?;
+            }
+            Ok(())
+        };
+        // Renew all leases before checking for errors, so that one failing shim doesn't affect the others.
+        let renewed: Vec<Result<()>> = active_containers(machine, &name)?.iter().map(renew).collect();
+        renewed.into_iter().collect::<Result<()>>()
+    });
+    if let Err(error) = renewed.await {
+        tracing::debug!(instance = %id, "failed to renew lease: {error:#}");
+    }
+}

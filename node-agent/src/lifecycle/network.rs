@@ -1,0 +1,57 @@
+//! Sets up container networking, and buffers a restored container's packets until it resumes.
+
+use crate::machine::Machine;
+use anyhow::{Context as _, Result};
+use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
+use container_runtime::{Container, ProcessHandle};
+use dray_model::ids::InstanceId;
+use std::net::Ipv4Addr;
+
+/// The buffered packets of a container that is restored but not yet resumed.
+#[derive(Debug)]
+pub(crate) struct PacketBuffers {
+    /// Packets that were sent to the container.
+    pub(crate) incoming: IncomingBuffer,
+    /// Packets that the container has sent.
+    pub(crate) outgoing: OutgoingBuffer,
+    /// When the source froze the container, in Unix µs.
+    pub(crate) frozen_us: u64,
+}
+
+/// Forwards a task's buffered packets to the node that runs it, after its migration to this node was aborted.
+pub(crate) async fn return_packets(machine: &Machine, hold: IncomingBuffer) -> Result<()> {
+    machine.network()?.release_to_tunnel(hold).await?;
+    Ok(())
+}
+
+/// Opens a container's init process (PID 1).
+pub(crate) async fn init_of(machine: &Machine, container: &Container) -> Result<ProcessHandle> {
+    let container = container.clone();
+    machine.blocking(move |_| container.init()?.context("the container's init process has exited")).await
+}
+
+/// Attaches the network namespace of `init` to the bridge and assigns the task's IP. Traffic stays blocked
+/// until the ingress block is lifted.
+pub(crate) async fn connect(
+    machine: &Machine,
+    id: &InstanceId,
+    ip: Ipv4Addr,
+    init: &ProcessHandle,
+) -> Result<()> {
+    let namespace =
+        NetNs::from(init.open_netns().context("failed to open the container's network namespace")?);
+    let spec = VethSpec { instance: &id.to_string(), address: ip };
+    machine
+        .network()?
+        .ensure_veth(&spec, &namespace)
+        .await
+        .context("failed to create the container's veth pair")
+}
+
+/// Allows unprivileged ping for all users in a container. Best effort: failures are only logged.
+pub(crate) async fn allow_ping(machine: &Machine, init: ProcessHandle) {
+    let pid = init.pid();
+    if let Err(error) = machine.blocking(move |_| Ok(container_network::allow_ping(init)?)).await {
+        tracing::debug!(pid, "failed to allow unprivileged ping in the container: {error:#}");
+    }
+}

@@ -1,0 +1,109 @@
+//! Removes instances: their processes, mounts, cgroups, network and directories.
+
+use super::Lifecycle;
+use super::multi_container::stop_survivors;
+use super::network::return_packets;
+use crate::failpoint;
+use crate::instance::{
+    InstanceContainer, close_volumes, dump_dir, list_containers, log_dir, previous_log_dir,
+    remove_container_list, runtime_id,
+};
+use crate::machine::Machine;
+use crate::send;
+use agent_core::InstanceEvent;
+use anyhow::{Context as _, Result};
+use container_runtime::remove_tree;
+use dray_model::ids::InstanceId;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use std::path::Path;
+use std::time::Duration;
+
+/// Whether to keep an instance's logs and volumes when its containers are removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    /// Keep the current log as the previous run's log, and leave the volumes mounted.
+    Keep,
+    /// Delete the logs and release the volumes.
+    Discard,
+}
+
+/// Delay before retrying a failed removal.
+const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Removes an instance completely and returns the outcome as an event.
+pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEvent {
+    let cleared = async {
+        failpoint::reach(&lifecycle.machine.config.name, "removing").await?;
+        stop_survivors(lifecycle, id).await?;
+        clear(lifecycle, id, Retention::Discard).await
+    };
+    match cleared.await {
+        Ok(()) => InstanceEvent::Removed,
+        Err(error) => {
+            tracing::error!(instance = %id, "failed to remove instance: {error:#}");
+            tokio::time::sleep(REMOVE_RETRY_DELAY).await;
+            InstanceEvent::RemoveFailed { message: format!("{error:#}") }
+        }
+    }
+}
+
+/// Removes an instance's containers and network, if they exist. `rest` selects whether logs and volumes are
+/// kept.
+pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Retention) -> Result<()> {
+    // If CRIU has seized the container's processes for a migration, it must release them first.
+    send::kill(&lifecycle.source, id).await?;
+    lifecycle.workers.wait(id).await;
+    lifecycle.survivors.take(id);
+    let (name, secrets) = (id.clone(), lifecycle.secrets.clone());
+    lifecycle
+        .machine
+        .blocking(move |machine| {
+            // Delete the main container last: a restarted agent finds the others through it.
+            list_containers(machine, &name)?
+                .iter()
+                .rev()
+                .try_for_each(|member| delete(machine, member, retention))?;
+            if retention == Retention::Discard {
+                secrets.remove(&name)?;
+                close_volumes(machine, &name)?;
+                remove_container_list(machine, &name)?;
+            }
+            Ok(())
+        })
+        .await
+        .context("failed to delete the container")?;
+    if let Ok(network) = lifecycle.machine.network() {
+        network.delete_veth(&id.to_string()).await.context("failed to delete the container's veth pair")?;
+        if let Some(packets) = lifecycle.packets.take(id) {
+            return_packets(&lifecycle.machine, packets.incoming)
+                .await
+                .context("failed to forward the container's buffered packets")?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes one container.
+pub(super) fn delete(machine: &Machine, member: &InstanceContainer, retention: Retention) -> Result<()> {
+    let previous = previous_log_dir(machine, member);
+    let current = log_dir(machine, member);
+    match retention {
+        Retention::Discard => remove_tree(&previous)?,
+        Retention::Keep if current.is_dir() => rotate_log(&current, &previous)?,
+        Retention::Keep => {}
+    }
+    machine.runtime.delete(&runtime_id(member))?;
+    Ok(remove_tree(&dump_dir(machine, member))?)
+}
+
+/// Makes the current log the previous log. The two directories are swapped atomically, so a previous log
+/// always exists. The older log is then removed with the container.
+fn rotate_log(current: &Path, previous: &Path) -> Result<()> {
+    if !previous.exists() {
+        return Ok(std::fs::rename(current, previous)?);
+    }
+    // Rename first, so that a client following the log doesn't find the older log at the current path.
+    let aside = current.with_extension("ended");
+    std::fs::rename(current, &aside)?;
+    Ok(renameat_with(CWD, &aside, CWD, previous, RenameFlags::EXCHANGE)?)
+}

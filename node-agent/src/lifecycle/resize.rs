@@ -1,0 +1,76 @@
+//! In-place resize: changes the resource limits and volume sizes of running containers.
+
+use super::Lifecycle;
+use super::bundle::limits;
+use crate::instance::{InstanceContainer, grow_in_use, runtime_id};
+use crate::machine::Machine;
+use crate::send::is_throttled;
+use crate::volumes::is_in_transfer;
+use agent_core::{InstanceEvent, has_same_resources};
+use anyhow::Result;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use std::time::Duration;
+
+/// Delay before retrying a resize, when the container exceeds its new limit, is being migrated or doesn't
+/// exist yet.
+const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Applies the assigned resource limits and volume sizes to an instance, retrying until it succeeds.
+pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
+    let mut last_message = String::new();
+    while let Some(task) = assigned(&lifecycle, &id) {
+        let (own, wanted) = (id.clone(), task.clone());
+        let is_settled = !is_in_transfer(&lifecycle.node.assignment(), &id.task);
+        let adjusted = lifecycle
+            .machine
+            .blocking(move |machine| if is_settled { try_resize(machine, &own, &wanted) } else { Ok(None) })
+            .await;
+        let message = match &adjusted {
+            Ok(message) => message.clone().unwrap_or_default(),
+            Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
+        };
+        if message != last_message {
+            tracing::info!(instance = %id, "{message}");
+            lifecycle.node.send_event(&id, InstanceEvent::Resized { message: message.clone() }).await;
+            last_message = message;
+        }
+        let is_done = matches!(adjusted, Ok(Some(_)));
+        if is_done && assigned(&lifecycle, &id).is_none_or(|now| has_same_resources(&now, &task)) {
+            return;
+        }
+        if !is_done {
+            tokio::time::sleep(RESIZE_RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Attempts the resize once. Returns a status message for the user (possibly empty), or `None` if it must be
+/// retried later.
+fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<Option<String>> {
+    let cgroup = machine.cgroups.instance(&runtime_id(id));
+    // A container being created may still get the old limits, and a throttled pre-copy restores the old CPU
+    // quota when it ends.
+    if !cgroup.exists() || is_throttled(machine, id) {
+        return Ok(None);
+    }
+    let waits = grow_in_use(machine, &task.volumes)?;
+    for (member, own) in
+        InstanceContainer::all_of(id, task).iter().filter(|(member, _)| member.finished(machine).is_none())
+    {
+        let (cgroup, resources) =
+            (machine.cgroups.instance(&runtime_id(member)), own.template.container().resources);
+        if !cgroup.exists() {
+            return Ok(None);
+        }
+        cgroup
+            .replace_limits(&limits(resources, machine.cpu_limit_millis()))
+            .map_err(|error| member.error_context(error.into()))?;
+    }
+    Ok(Some(waits.unwrap_or_default()))
+}
+
+fn assigned(lifecycle: &Lifecycle, id: &InstanceId) -> Option<TaskAssignment> {
+    let assignment = lifecycle.node.assignment();
+    assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch).cloned()
+}

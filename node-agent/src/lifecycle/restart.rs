@@ -1,0 +1,140 @@
+//! Restarts one container of a task while the others keep running.
+//!
+//! The task's user and network namespaces live as long as any of its containers. A restarted sidecar joins those of the main
+//! container, and a restarted main container those of a sidecar. Network, volumes and init containers are left alone.
+
+use super::multi_container::{ContainerRun, watch_sidecar};
+use super::remove::{Retention, delete};
+use super::start::{ContainerPlan, plans};
+use super::watch::lost_exit;
+use super::{Lifecycle, lease, watch_after};
+use crate::instance::{InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id};
+use crate::machine::Machine;
+use crate::probe;
+use agent_core::InstanceEvent;
+use agent_core::multi_container::{ExitCause, SidecarExit};
+use anyhow::{Context as _, Result};
+use container_checkpoint::SharedNamespaces;
+use container_runtime::{Container, ContainerPhase, ContainerRole};
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Delay before retrying a failed sidecar stop or restart.
+const SIDECAR_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Finds a running sidecar whose namespaces the restarted main container can join. `None` means that the
+/// whole task must restart.
+pub(super) async fn surviving_sidecar(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+) -> Result<Option<InstanceContainer>> {
+    if !lifecycle.survivors.lock().contains_key(id) {
+        return Ok(None);
+    }
+    let id = id.clone();
+    let find = move |machine: &Machine| {
+        let runs = |member: &InstanceContainer| {
+            live(machine, member).is_ok_and(|(_, state)| {
+                state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
+            })
+        };
+        let sidecars = active_containers(machine, &id)?.split_off(1);
+        let all_run = exit_cause(machine, &id).is_none() && sidecars.iter().all(runs);
+        Ok(sidecars.into_iter().next().filter(|_| all_run))
+    };
+    lifecycle.machine.blocking(find).await
+}
+
+/// Replaces the main container. The new container's exit is not reported until `told` fires.
+pub(super) async fn restart_main(
+    lifecycle: &Lifecycle,
+    sidecar: &InstanceContainer,
+    task: &TaskAssignment,
+    start_reported: oneshot::Receiver<()>,
+) -> Result<()> {
+    let id = &sidecar.instance;
+    let mut plan = plans(lifecycle, id, task, VolumeContents::InUse).await?.swap_remove(0);
+    plan.bundle.role =
+        ContainerRole::Secondary { main: runtime_id(sidecar), shares: SharedNamespaces::Network };
+    let container = replace(lifecycle, task, plan).await?;
+    watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
+    lifecycle.run_tracked(id, move |_| Ok(container.start()?)).await?;
+    lifecycle.survivors.take(id);
+    Ok(())
+}
+
+/// Stops a sidecar that has failed its probe. Its watcher schedules the restart.
+pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &str) {
+    let stop = async {
+        let (member, _) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
+        let run = ContainerRun::current(lifecycle, &member)?;
+        // Don't use `make`: removing the instance must not wait for the grace period.
+        lifecycle.machine.blocking(move |_| run.stop(&[member])).await
+    };
+    if let Err(error) = stop.await {
+        tracing::warn!(instance = %id, "failed to stop sidecar {name}: {error:#}");
+        tokio::time::sleep(SIDECAR_RETRY_DELAY).await;
+    }
+}
+
+/// Replaces a sidecar that has exited. A failure counts as another exit, so it is retried after a longer backoff.
+pub(crate) async fn restart_sidecar(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    name: &str,
+) {
+    let Ok((member, own)) = InstanceContainer::named(id, task, name) else { return };
+    let Some(backoff) = member.finished(&lifecycle.machine).and_then(|finished| finished.restart) else {
+        return;
+    };
+    let restart = async {
+        let plans = plans(lifecycle, id, task, VolumeContents::InUse).await?;
+        let plan = plans.into_iter().find(|plan| plan.member == member).context("container not found")?;
+        let container = replace(lifecycle, task, plan).await?;
+        probe::init_container_health(&lifecycle.machine, &member, &own).await;
+        let (member, watcher) = (member.clone(), lifecycle.clone());
+        let start = move |machine: &Machine| {
+            member.record_earlier_exits(machine, backoff.consecutive_exits)?;
+            container.start()?;
+            watch_sidecar(&watcher, member, &container)
+        };
+        lifecycle.run_tracked(id, start).await
+    };
+    if let Err(error) = restart.await {
+        tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
+        fail(lifecycle, member, backoff.consecutive_exits, format!("failed to restart: {error:#}")).await;
+    }
+    lifecycle
+        .node
+        .send_event(id, InstanceEvent::HealthChanged(probe::task_health(&lifecycle.machine, id)))
+        .await;
+}
+
+/// Replaces a container with a newly created one, keeping the old log as the previous log.
+async fn replace(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPlan) -> Result<Container> {
+    let (id, lease) = (plan.member.instance.clone(), lease(lifecycle, task).await?);
+    let replace = move |machine: &Machine| {
+        delete(machine, &plan.member, Retention::Keep)?;
+        let container = plan.create(machine)?;
+        container.lease(lease)?;
+        Ok(container)
+    };
+    lifecycle.run_tracked(&id, replace).await
+}
+
+async fn fail(lifecycle: &Lifecycle, member: InstanceContainer, earlier_exits: u32, reason: String) {
+    let (id, watcher) = (member.instance.clone(), lifecycle.clone());
+    let fail = move |machine: &Machine| {
+        let _never_created = machine.cgroups.instance(&runtime_id(&member)).kill_all();
+        let cause = ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
+        let exited = SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits };
+        ContainerRun::current(&watcher, &member).map(|run| run.sidecar_exited(exited))
+    };
+    if let Err(error) = lifecycle.run_tracked(&id, fail).await {
+        tracing::warn!(instance = %id, "failed to schedule the sidecar's next restart: {error:#}");
+        tokio::time::sleep(SIDECAR_RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,76 @@
+//! A container's sandbox: privileges, limits, mount points and user ID mapping.
+//!
+//! The sandbox depends only on the manifest and the image, so it is identical on every node.
+
+use anyhow::{Context as _, Result};
+use container_image::ImageFiles;
+use container_runtime::{IdMap, SeedFile, SpecOverrides, open_files, scratch_tmpfs, shared_memory};
+use dray_model::spec::Container;
+use std::path::{Path, PathBuf};
+
+/// Paths at which the runtime mounts over the image's files in every container.
+pub(super) const RUNTIME_MOUNTS: [&str; 3] = ["/proc", "/sys", "/dev"];
+/// Maximum number of bytes read from an image's `/etc/passwd` or `/etc/group`.
+const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
+
+/// Applies a container's limits, `tmpfs` mounts and security context, and resolves symlinks in all mount
+/// destinations.
+pub(super) fn confine(mut own: SpecOverrides, container: &Container, files: ImageFiles<'_>) -> SpecOverrides {
+    let Container { ulimits, shm_size, tmpfs, security_context, .. } = container;
+    own.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
+    own.mounts
+        .extend(tmpfs.iter().map(|one| scratch_tmpfs(one.mount_path.as_ref(), one.size.map(|size| size.0))));
+    // A migration identifies a mount by the path that the kernel reports. In most images, `/var/run/app`
+    // resolves to `/run/app`.
+    let wanted: Vec<_> = own.mounts.iter().map(|mount| mount.destination().clone()).collect();
+    for mount in &mut own.mounts {
+        mount.set_destination(real_mount_point(files, mount.destination(), &wanted));
+    }
+    SpecOverrides {
+        rlimits: ulimits.nofile.map(open_files).into_iter().collect(),
+        allow_new_privileges: !security_context.no_new_privileges,
+        read_only_root: security_context.read_only_root_filesystem,
+        add_capabilities: security_context.capabilities.add.clone(),
+        drop_capabilities: security_context.capabilities.drop.clone(),
+        ..own
+    }
+}
+
+/// Resolves a mount destination through the image's symlinks, except those hidden by other mounts.
+pub(super) fn real_mount_point(files: ImageFiles<'_>, path: &Path, all: &[PathBuf]) -> PathBuf {
+    let above = all.iter().filter(|other| path.starts_with(other) && path != *other);
+    let covered: Vec<_> =
+        above.map(|other| files.resolve(other, &[])).chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect();
+    files.resolve(path, &covered)
+}
+
+/// Resolves the seed files' paths through the image's symlinks. In full-system images, `/etc/resolv.conf` is
+/// a dangling symlink.
+pub(super) fn resolve_seed_paths(seeds: Vec<SeedFile>, files: ImageFiles<'_>) -> Vec<SeedFile> {
+    seeds.into_iter().map(|seed| SeedFile { path: files.resolve(&seed.path, &[]), ..seed }).collect()
+}
+
+/// The container's user and group ID mapping, starting at host ID `base`.
+pub(super) fn id_map(base: u32, user: Option<&str>, files: ImageFiles<'_>) -> Result<IdMap> {
+    Ok(IdMap::at(base).with_high(used_ids(user, files)?))
+}
+
+/// The user and group IDs that a container is known to need, most important first. Low IDs may be omitted.
+pub(super) fn used_ids(user: Option<&str>, files: ImageFiles<'_>) -> Result<Vec<u32>> {
+    let lists = accounts(files)?;
+    // In both passwd and group, the IDs follow the name and password fields.
+    let listed = lists.iter().flat_map(|list| list.lines()).flat_map(|line| line.split(':').skip(2).take(2));
+    let named = user.unwrap_or_default().split(':').chain(listed).filter_map(|id| id.parse().ok());
+    Ok(named.chain(files.high_owners().context("failed to scan the owners of the image's files")?).collect())
+}
+
+/// The image's `/etc/passwd` and `/etc/group`.
+pub(super) fn accounts(files: ImageFiles<'_>) -> Result<[String; 2]> {
+    let read = |path: &str| {
+        let list = files
+            .head(path.as_ref(), ACCOUNTS_BYTES_MAX)
+            .with_context(|| format!("failed to read {path} from the image"))?;
+        anyhow::Ok(String::from_utf8_lossy(&list).into_owned())
+    };
+    Ok([read("/etc/passwd")?, read("/etc/group")?])
+}

@@ -1,0 +1,177 @@
+//! Creates containers, either to start them from their image or to restore processes into them.
+
+use super::bundle::bundle;
+use super::lease::lease;
+use super::multi_container::{self, kill_sidecars, watch_sidecars};
+use super::network::{allow_ping, connect, init_of};
+use super::remove::{Retention, clear};
+use super::restart::{restart_main, surviving_sidecar};
+use super::{Lifecycle, watch_after};
+use crate::instance::{
+    InstanceContainer, VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id, write_container_list,
+};
+use crate::machine::{Machine, searchable_dir};
+use crate::{failpoint, images};
+use anyhow::{Context as _, Result, ensure};
+use container_checkpoint::restore::TcpRestoreMode;
+use container_checkpoint::verify::VerifyMode;
+use container_runtime::{Bundle, Container, RestoreParams};
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::sandbox::IoLimits;
+use tokio::sync::oneshot;
+
+/// Creates and starts a task's containers from their images. Leftovers of an earlier run, except running
+/// sidecars, are removed first. The task's exit is not reported until `told` fires.
+pub(crate) async fn start(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    start_reported: oneshot::Receiver<()>,
+) -> Result<()> {
+    if let Some(sidecar) = surviving_sidecar(lifecycle, id).await? {
+        return restart_main(lifecycle, &sidecar, task, start_reported).await;
+    }
+    clear(lifecycle, id, Retention::Keep).await?;
+    let mut others = plans(lifecycle, id, task, VolumeContents::Local).await?;
+    let main = others.remove(0);
+    let container = lifecycle.run_tracked(id, move |machine| main.create(machine)).await?;
+    let init = init_of(&lifecycle.machine, &container).await?;
+    connect(&lifecycle.machine, id, task.ip, &init).await?;
+    allow_ping(&lifecycle.machine, init).await;
+    lifecycle.policy.wait_for_firewall(id, task).await?;
+    let network = lifecycle.machine.network()?;
+    network
+        .unblock_ingress(&id.to_string(), task.ip)
+        .await
+        .context("failed to unblock the container's network")?;
+    let has_sidecars = !others.is_empty();
+    let run = async {
+        if has_sidecars {
+            announce(lifecycle, id, task)?;
+            multi_container::start(lifecycle, task, others).await?;
+        }
+        // Start the main container last, so that a restarted agent that finds it running knows the start
+        // completed.
+        let lease = lease(lifecycle, task).await?;
+        watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
+        lifecycle
+            .machine
+            .blocking(move |_| {
+                container.lease(lease)?;
+                Ok(container.start()?)
+            })
+            .await?;
+        watch_sidecars(lifecycle, id)
+    };
+    run.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
+    announce(lifecycle, id, task)
+}
+
+/// Everything needed to create one container.
+pub(super) struct ContainerPlan {
+    pub(super) member: InstanceContainer,
+    pub(super) is_init: bool,
+    pub(super) bundle: Bundle,
+    io: IoLimits,
+}
+
+impl ContainerPlan {
+    /// Creates the container without starting it.
+    pub(super) fn create(&self, machine: &Machine) -> Result<Container> {
+        let container = machine.runtime.create(&self.bundle)?;
+        self.member.record_io_limits(machine, self.io)?;
+        self.member.ensure_io_limits(machine)?;
+        Ok(container)
+    }
+}
+
+/// Fetches the images of a task's containers and builds their bundles, main container first.
+pub(super) async fn plans(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    contents: VolumeContents,
+) -> Result<Vec<ContainerPlan>> {
+    let mut plans = Vec::new();
+    for (member, own) in InstanceContainer::all_of(id, task) {
+        let made = async {
+            let layers =
+                images::layers(&lifecycle.images, own.image.as_ref(), &own.template.container().image)
+                    .await?;
+            bundle(lifecycle, &member, &own, layers, contents).await
+        };
+        let bundle = made.await.map_err(|error| member.error_context(error))?;
+        let container = own.template.container();
+        plans.push(ContainerPlan { member, is_init: container.is_init, bundle, io: container.io_limits });
+    }
+    if plans.len() == 1 {
+        return Ok(plans);
+    }
+    let (name, task) = (id.clone(), task.clone());
+    let join = move |machine: &Machine| {
+        multi_container::share_namespaces(&mut plans, &task.template)?;
+        write_container_list(machine, &name, &task)?;
+        Ok(plans)
+    };
+    lifecycle.run_tracked(id, join).await
+}
+
+fn announce(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+    if let Err(error) = lifecycle.machine.network()?.announce(task.ip) {
+        tracing::warn!(instance = %id, "failed to announce the task's IP address: {:#}", anyhow::Error::from(error));
+    }
+    Ok(())
+}
+
+/// Prepares a task's containers for a restore: creates everything except the processes, and leaves the shims
+/// waiting.
+pub(crate) async fn prepare(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    connections: TcpRestoreMode,
+) -> Result<()> {
+    let criu = lifecycle
+        .machine
+        .criu
+        .as_ref()
+        .context("CRIU is not available on this node; run deploy/setup-host.sh")?;
+
+    clear(lifecycle, id, Retention::Discard).await?;
+    lifecycle.policy.wait_for_firewall(id, task).await?;
+    let verify = verification(lifecycle).await;
+    // Init containers have already finished, so only their logs are transferred.
+    for ContainerPlan { member, bundle: made, io, .. } in
+        plans(lifecycle, id, task, VolumeContents::Incoming).await?.into_iter().filter(|plan| !plan.is_init)
+    {
+        let (log_dir, log_level) = criu_logs(&lifecycle.machine, &member)?;
+        let images_dir = dump_dir(&lifecycle.machine, &member);
+        let order = RestoreParams {
+            criu: criu.program().into(),
+            images_dir,
+            log_dir,
+            log_level,
+            connections,
+            verify,
+        };
+        let own = member.clone();
+        let container = lifecycle
+            .run_tracked(id, move |machine| {
+                searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
+                recreate_dir(&order.images_dir)?;
+                let container = machine.runtime.prepare_restore(&made, &order)?;
+                own.record_io_limits(machine, io)?;
+                Ok(container)
+            })
+            .await?;
+        ensure!(container.instance() == &runtime_id(&member), "shim reported an unexpected instance ID");
+    }
+    failpoint::reach(&lifecycle.machine.config.name, "target-prepared").await
+}
+
+/// The verification level for a restore, which is the same for migrations and checkpoints.
+async fn verification(lifecycle: &Lifecycle) -> VerifyMode {
+    let carrying = failpoint::reach(&lifecycle.machine.config.name, "target-carrying").await;
+    carrying.map_or(VerifyMode::WithoutCarrying, |()| lifecycle.machine.config.migration.verify)
+}

@@ -1,0 +1,89 @@
+//! Stops containers.
+
+use super::Lifecycle;
+use super::bundle::stop_signal;
+use super::pause::ensure_unpaused;
+use crate::instance::find;
+use crate::machine::Machine;
+use agent_core::InstanceEvent;
+use anyhow::{Context as _, Result};
+use container_runtime::Adopted;
+use dray_model::DesiredState;
+use dray_model::assignment::ImageAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::signal::signal_number;
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
+
+/// Delay before retrying a failed container stop.
+const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Sends a container its stop signal and kills it after the grace period. Returns an event only on failure;
+/// the shim reports the exit itself.
+pub(crate) async fn stop(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    signal: Option<String>,
+    grace: Duration,
+) -> Option<InstanceEvent> {
+    // Take the task out of service only if it is stopping for good. A task that merely restarts keeps its
+    // clients.
+    if lifecycle.node.assignment().tasks.get(&id.task).is_some_and(|task| task.desired == DesiredState::Stop)
+    {
+        lifecycle.policy.wait_for_deregistration(&id.task).await;
+    }
+    let started = Instant::now();
+    loop {
+        let Err(error) =
+            try_stop(lifecycle, id, signal.clone(), grace.saturating_sub(started.elapsed())).await
+        else {
+            return None;
+        };
+        tracing::warn!(instance = %id, "failed to stop container: {error:#}");
+        if started.elapsed() >= grace {
+            return Some(InstanceEvent::StopFailed { message: format!("{error:#}") });
+        }
+        tokio::time::sleep(STOP_RETRY_DELAY).await;
+    }
+}
+
+async fn try_stop(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    signal: Option<String>,
+    grace: Duration,
+) -> Result<()> {
+    let found = timeout(grace.max(STOP_RETRY_DELAY), find(&lifecycle.machine, id))
+        .await
+        .context("timed out waiting for the container's shim")?;
+    let Adopted::Live(container, _) = found? else { return Ok(()) };
+    // Unpause first: a frozen process couldn't use its grace period.
+    let own = id.clone();
+    lifecycle.machine.blocking(move |machine| ensure_unpaused(machine, &own)).await?;
+    let image = lifecycle.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
+    lifecycle
+        .machine
+        .blocking(move |machine| {
+            let signal = choose_signal(machine, signal, image.as_ref());
+            let Some(init) = container.init()? else { return Ok(()) };
+            container.signal(signal)?;
+            if !init.wait(grace)? {
+                container.kill_all()?;
+            }
+            Ok(())
+        })
+        .await
+}
+
+/// Chooses a container's stop signal: the template's, else the image's, else SIGTERM.
+pub(super) fn choose_signal(
+    machine: &Machine,
+    chosen: Option<String>,
+    image: Option<&ImageAssignment>,
+) -> i32 {
+    let Some(name) = chosen.or_else(|| stop_signal(machine, image)) else { return libc::SIGTERM };
+    signal_number(&name).unwrap_or_else(|| {
+        tracing::warn!("the image's StopSignal {name:?} is not a valid signal; sending SIGTERM");
+        libc::SIGTERM
+    })
+}

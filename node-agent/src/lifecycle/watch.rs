@@ -1,0 +1,181 @@
+//! Watches containers. One thread per container reads the shim's events and forwards them to the node actor.
+
+use super::Lifecycle;
+use super::multi_container::{ContainerRun, task_exit};
+use crate::instance::{InstanceContainer, runtime_id};
+use agent_core::InstanceEvent;
+use agent_core::backoff::is_stable;
+use anyhow::{Context as _, Result};
+use container_runtime::{
+    Container, ContainerEvents, ContainerExit as ShimExit, ContainerPhase, RequestError, ShimEvent,
+};
+use dray_linux::clock::unix_ms;
+use dray_model::ids::InstanceId;
+use dray_model::task::Exit;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, oneshot};
+
+/// Stack size of a watcher thread. It can be small, because the thread only waits for events and forwards
+/// them.
+const WATCHER_STACK_BYTES: usize = 128 << 10;
+/// Delay before reconnecting to a shim after the connection broke.
+const SHIM_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+
+/// Watches a container until it exits. The returned receiver gets all other shim events, which a restore
+/// needs.
+pub(crate) fn watch(
+    lifecycle: Lifecycle,
+    id: InstanceId,
+    container: &Container,
+) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
+    let (sender, start_reported) = oneshot::channel();
+    // The node actor already knows the container, so its exit can be reported immediately.
+    let _ = sender.send(());
+    watch_after(start_reported, lifecycle, id, container)
+}
+
+/// Watches a container that is about to start. Its exit is not reported until `told` fires, because the node
+/// actor would otherwise attribute it to an earlier run. If the sender is dropped, the container never
+/// started and its exit is not reported.
+pub(crate) fn watch_after(
+    start_reported: oneshot::Receiver<()>,
+    lifecycle: Lifecycle,
+    id: InstanceId,
+    container: &Container,
+) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
+    let run = ContainerRun::current(&lifecycle, &InstanceContainer::main(&id))?;
+    listen(InstanceContainer::main(&id), container, run, move |run, ended| {
+        if start_reported.blocking_recv().is_err() {
+            return;
+        }
+        run.main_exited(&ended.0);
+        let (exit, reason) = task_exit(&lifecycle.machine, &id, ended);
+        let stable = stable(&lifecycle, &id);
+        Handle::current()
+            .block_on(lifecycle.node.send_event(&id, InstanceEvent::Exited { exit, stable, reason }));
+    })
+}
+
+/// A container's exit status, and the reason if the shim knows one.
+pub(super) type ExitInfo = (Exit, Option<String>);
+
+/// Spawns the thread that reads one container's shim events and calls `at_end` when the container exits.
+pub(super) fn listen(
+    member: InstanceContainer,
+    container: &Container,
+    run: ContainerRun,
+    on_exit: impl FnOnce(&ContainerRun, ExitInfo) + Send + 'static,
+) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
+    let shim = ShimEventStream { events: container.events()?, container: container.clone() };
+    let (sender, receiver) = broadcast::channel(64);
+    let runtime = Handle::current();
+    std::thread::Builder::new()
+        .name("watch".into())
+        .stack_size(WATCHER_STACK_BYTES)
+        .spawn(move || {
+            let _entered = runtime.enter();
+            let ended = follow(&member, shim, &sender, &run);
+            // Close the channel now, so that a listening restore sees immediately that no more events will
+            // come.
+            drop(sender);
+            on_exit(&run, ended);
+        })
+        .context("failed to spawn the container watcher thread")?;
+    Ok(receiver)
+}
+
+/// Handles shim events until the container exits. Returns the exit status, and the reason if the shim knows
+/// one.
+fn follow(
+    id: &InstanceContainer,
+    mut shim: ShimEventStream,
+    to: &broadcast::Sender<Arc<ShimEvent>>,
+    run: &ContainerRun,
+) -> ExitInfo {
+    while let Some(event) = shim.next() {
+        match event {
+            ShimEvent::Exited { exit } => return (model_exit(&exit), exit.error),
+            ShimEvent::PagesLoaded { pages, faults, ms } => {
+                tracing::info!(instance = %id, pages, faults, ms, "all of the container's memory pages are restored");
+                run.report_filled();
+            }
+            // The shim sends its current state first on every connection, because earlier events may have
+            // been missed.
+            ShimEvent::State { state } => {
+                if let Some(exit) = state.exit {
+                    return (model_exit(&exit), exit.error);
+                }
+                if state.phase == ContainerPhase::Running && !state.loading_pages {
+                    run.report_filled();
+                }
+            }
+            ShimEvent::Restored { .. } if run.is_multi_container() => run.report_filled(),
+            // Having no receiver is fine: it means that no restore is in progress.
+            event => drop(to.send(Arc::new(event))),
+        }
+    }
+    (lost_exit(), None)
+}
+
+/// A shim's event stream, which reconnects automatically.
+struct ShimEventStream {
+    container: Container,
+    events: ContainerEvents,
+}
+
+impl ShimEventStream {
+    /// Returns the next event, or `None` if the shim has exited. A broken connection is reestablished.
+    fn next(&mut self) -> Option<ShimEvent> {
+        loop {
+            match self.events.next() {
+                Ok(Some(event)) => return Some(event),
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(instance = %self.container.instance(), "failed to read shim events: {error}");
+                    std::thread::sleep(SHIM_RECONNECT_DELAY);
+                }
+            }
+            self.events = self.connect()?;
+        }
+    }
+
+    fn connect(&self) -> Option<ContainerEvents> {
+        loop {
+            match self.container.events() {
+                Ok(events) => return Some(events),
+                Err(RequestError::Connect { .. }) => return None,
+                Err(error) => {
+                    let error = anyhow::Error::from(error);
+                    tracing::warn!(instance = %self.container.instance(), "failed to reconnect to the shim: {error:#}");
+                    std::thread::sleep(SHIM_RECONNECT_DELAY);
+                }
+            }
+        }
+    }
+}
+
+/// The exit status assumed for a container whose shim has died: killed by SIGKILL along with the shim.
+pub(crate) fn lost_exit() -> Exit {
+    Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
+}
+
+/// Whether the container ran long enough to reset its restart backoff.
+fn stable(lifecycle: &Lifecycle, id: &InstanceId) -> bool {
+    let Ok(Some(state)) = lifecycle.machine.runtime.last_state(&runtime_id(id)) else { return false };
+    let policy = lifecycle.node.assignment().tasks.get(&id.task).map(|task| task.template.restart.clone());
+    let ran = state.exit.zip(state.started_at_ms).map(|(exit, at)| exit.finished_at_ms.saturating_sub(at));
+    policy.zip(ran).is_some_and(|(policy, ms)| is_stable(&policy, Duration::from_millis(ms)))
+}
+
+/// Converts the runtime's exit status to the model's.
+pub(crate) fn model_exit(exit: &ShimExit) -> Exit {
+    Exit {
+        code: exit.code,
+        signal: exit.signal.unwrap_or_default(),
+        oom_killed: exit.oom,
+        node_oom: exit.node_oom,
+        at_ms: exit.finished_at_ms,
+    }
+}

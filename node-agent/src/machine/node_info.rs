@@ -1,0 +1,137 @@
+//! Collects the node's capacity and capabilities, which are reported to the scheduler.
+
+use super::config::Config;
+use super::limits::NodeLimits;
+use anyhow::{Context, Result};
+use container_checkpoint::dirty::TrackingEngine as Tracking;
+use container_checkpoint::preflight::cpu;
+use dray_model::CpuFeatures;
+use dray_model::migration::TrackingEngine;
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Describes this node: capacity, software versions and supported migration engines. `criu` is the CRIU
+/// version, or empty if no usable CRIU is installed.
+pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &str) -> Result<NodeInfo> {
+    let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
+    let machine = ResourceAmounts {
+        cpu_millis: u64::try_from(cpus).unwrap_or(1) * 1000,
+        memory_bytes: bounds.memory_bytes,
+        pids: bounds.pids,
+        disk_bytes: disk_bytes(&config.data_dir)?,
+    };
+    if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
+        let mib = bounds.memory_bytes >> 20;
+        tracing::warn!(
+            "capacity.memory exceeds the {mib} MiB that are available to tasks after limits.memory_reserve"
+        );
+    }
+    Ok(NodeInfo {
+        boot_id: read("/proc/sys/kernel/random/boot_id")?.trim().into(),
+        labels: config.labels.clone(),
+        capacity: ResourceAmounts {
+            cpu_millis: config.capacity.cpu.map_or(machine.cpu_millis, |cpu| cpu.0),
+            memory_bytes: config.capacity.memory.map_or(machine.memory_bytes, |memory| memory.0),
+            pids: config.capacity.pids.unwrap_or(machine.pids),
+            disk_bytes: config.capacity.disk.map_or(machine.disk_bytes, |disk| disk.0),
+        },
+        peer_address: config.listen,
+        underlay_ip: config.underlay_ip,
+        capabilities: Capabilities {
+            kernel: read("/proc/sys/kernel/osrelease")?.trim().into(),
+            criu: criu.into(),
+            cgroup: cgroup.into(),
+            agent_version: env!("CARGO_PKG_VERSION").into(),
+            cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
+            engines: engines(criu),
+            cpu_features: cpu_features(),
+            host_paths: host_paths(config),
+            firewall: has_firewall(),
+            public_key: String::new(),
+            mtu: 0,
+            counted: config.capacity.counted.clone(),
+        },
+    })
+}
+
+fn has_firewall() -> bool {
+    let checked = container_network::check_firewall_support();
+    if let Err(error) = &checked {
+        tracing::error!(
+            "the firewall is unavailable, so tasks with `allowFrom` or `egress` will not be placed on this node: {error}"
+        );
+    }
+    checked.is_ok()
+}
+
+/// The host paths that containers may mount, each with whether it is shared between nodes.
+fn host_paths(config: &Config) -> BTreeMap<String, bool> {
+    let own = config.host_paths.iter().map(|offer| (offer.path.clone(), false));
+    own.chain(config.shared_paths.iter().map(|offer| (offer.path.clone(), true))).collect()
+}
+
+/// The dirty-page tracking engines that a migration to or from this node may negotiate. As a target, the node
+/// accepts memory tracked by any engine. As a source, it uses the best one it has.
+fn engines(criu: &str) -> BTreeSet<TrackingEngine> {
+    match Tracking::detect() {
+        // Migration requires CRIU.
+        _ if criu.is_empty() => BTreeSet::new(),
+        Tracking::WriteProtect => BTreeSet::from([TrackingEngine::WriteProtect, TrackingEngine::SoftDirty]),
+        Tracking::SoftDirty => BTreeSet::from([TrackingEngine::SoftDirty]),
+        Tracking::None => BTreeSet::new(),
+    }
+}
+
+/// Reads the CPU's features. On failure returns an empty set, which disables the CPU compatibility check.
+fn cpu_features() -> CpuFeatures {
+    match cpu::read() {
+        Ok((flags, xsave_bytes)) => CpuFeatures { flags, xsave_bytes },
+        Err(error) => {
+            tracing::warn!("failed to read CPU features: {error}");
+            CpuFeatures::default()
+        }
+    }
+}
+
+pub(super) fn read(path: &str) -> Result<String> {
+    std::fs::read_to_string(Path::new(path)).with_context(|| format!("failed to read {path}"))
+}
+
+/// Disk capacity for volumes: 90% of the space that is free or already used by volumes. The rest is left for
+/// new images, logs and containers' writable layers.
+fn disk_bytes(data_dir: &Path) -> Result<u64> {
+    let measured = || {
+        let disk = rustix::fs::statvfs(data_dir)?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        std::io::Result::Ok((free + taken_by_volumes(&data_dir.join("volumes"))?) / 10 * 9)
+    };
+    measured().with_context(|| format!("failed to measure the disk capacity of {}", data_dir.display()))
+}
+
+fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {
+    let taken = |volume: std::io::Result<std::fs::DirEntry>| {
+        // A volume that is still being received has no image file yet.
+        Ok(std::fs::metadata(volume?.path().join("image")).map_or(0, |image| image.blocks() * 512))
+    };
+    std::fs::read_dir(dir)?.map(taken).sum()
+}
+
+pub(super) fn memory_bytes(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kibibytes * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_meminfo_total() {
+        assert_eq!(memory_bytes("MemTotal:       24684092 kB\nMemFree: 1 kB\n"), Some(24_684_092 * 1024));
+        assert_eq!(memory_bytes("nothing"), None);
+    }
+}

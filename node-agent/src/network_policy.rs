@@ -1,0 +1,236 @@
+//! Programs the kernel with the cluster's network policy: firewall rules, service IPs and published ports.
+//!
+//! ```text
+//! assignment, catalog --rules--> the node's firewall --> the instances whose network may now be connected
+//!             catalog ---------> service IPs
+//! ```
+
+mod connections;
+mod rules;
+
+use crate::catalog::Catalog;
+use crate::handle::NodeHandle;
+use crate::machine::{Encryption, Machine};
+use anyhow::{Context as _, Result, anyhow, bail};
+use connections::KnownTasks;
+use container_network::{FirewallRules, ServiceTable};
+use container_runtime::CgroupVersion;
+use dray_model::assignment::TaskAssignment;
+use dray_model::catalog;
+use dray_model::ids::{InstanceId, TaskId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// How long a starting container waits for the firewall rules to include it.
+const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between checks that the firewall rules are still installed in the kernel.
+const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a starting or stopping task waits for the catalog to reflect the change. It then waits
+/// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
+const CATALOG_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
+
+/// The instances covered by the installed firewall rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct FirewallStatus {
+    instances: BTreeSet<String>,
+    /// Why the firewall rules could not be installed.
+    failure: Option<String>,
+}
+
+/// The state last applied to the kernel.
+#[derive(Debug, Default)]
+struct AppliedState {
+    rules: Option<FirewallRules>,
+    nodes: Option<BTreeMap<Ipv4Addr, catalog::CatalogNode>>,
+    tasks: KnownTasks,
+}
+
+/// Keeps the kernel's network policy in sync, and signals when a container may be connected or stopped. Cheap
+/// to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct PolicyEnforcer {
+    catalog: Catalog,
+    firewall: Arc<watch::Sender<FirewallStatus>>,
+}
+
+impl PolicyEnforcer {
+    pub(crate) fn new(catalog: &Catalog) -> PolicyEnforcer {
+        PolicyEnforcer {
+            catalog: catalog.clone(),
+            firewall: Arc::new(watch::Sender::new(FirewallStatus::default())),
+        }
+    }
+
+    /// Waits until the firewall rules cover an instance. If the firewall is unavailable, fails for tasks that
+    /// have a network policy.
+    pub(crate) async fn wait_for_firewall(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+        if !task.network.host_aliases.is_empty() {
+            self.wait_for_catalog(&id.task).await;
+        }
+        let mut guarded = self.firewall.subscribe();
+        let name = id.to_string();
+        let knows = |guarded: &FirewallStatus| guarded.failure.is_some() || guarded.instances.contains(&name);
+        let found = timeout(FIREWALL_READY_TIMEOUT, guarded.wait_for(knows)).await;
+        let found = found.context("timed out waiting for the node's firewall")??;
+        match &found.failure {
+            Some(failure) if task.network.needs_firewall() => {
+                bail!(
+                    "the task's network policy requires a firewall, which is unavailable on this node: {failure}"
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits for a new task to propagate through the catalog. A task with `hostAliases` may connect to other
+    /// workloads right at startup, so this node must know their names and their nodes must admit the task.
+    async fn wait_for_catalog(&self, task: &TaskId) {
+        let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
+        let mut known = self.catalog.watch();
+        // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
+        let _ = timeout(
+            CATALOG_TIMEOUT,
+            known.wait_for(|catalog| catalog.services.get(&task.workload).is_some_and(has_task)),
+        )
+        .await;
+        sleep(CATALOG_PROPAGATION_DELAY).await;
+    }
+
+    /// Waits until no node routes new connections to a task that is about to stop. Returns at once if no
+    /// other task is ready to serve.
+    pub(crate) async fn wait_for_deregistration(&self, task: &TaskId) {
+        let mut known = self.catalog.watch();
+        let member = |catalog: &catalog::Catalog| {
+            Some(catalog.services.get(&task.workload)?.tasks.get(&task.slot)?.ready)
+        };
+        let has_others = |service: &catalog::Service| {
+            service.tasks.iter().any(|(slot, other)| *slot != task.slot && other.ready)
+        };
+        if !self.catalog.current().services.get(&task.workload).is_some_and(has_others) {
+            return;
+        }
+        // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
+        let _ = timeout(CATALOG_TIMEOUT, known.wait_for(|catalog| member(catalog) != Some(true))).await;
+        sleep(CATALOG_PROPAGATION_DELAY).await;
+    }
+
+    /// Applies assignment and catalog changes to the kernel for the lifetime of the agent.
+    pub(crate) async fn run(self, machine: Machine, node: NodeHandle) -> Result<()> {
+        let (mut assignment, mut known) = (node.watch_assignment(), self.catalog.watch());
+        // The node's network is set up before its first assignment arrives.
+        assignment.wait_for(|_| machine.network().is_ok()).await?;
+        assignment.mark_changed();
+        let mut services = open_services(&machine, &self.catalog);
+        let mut applied = AppliedState::default();
+        loop {
+            let (assigned, catalog) =
+                (assignment.borrow_and_update().clone(), known.borrow_and_update().clone());
+            if let Some(services) = &mut services
+                && let Err(error) = services.replace(&rules::services(&catalog))
+            {
+                tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
+            }
+            let wanted = rules::rules(&assigned, &catalog, machine.config.open_nodes);
+            if applied.rules.as_ref() != Some(&wanted) {
+                applied.rules = self.apply_firewall(&machine, wanted).await;
+            }
+            connections::close_departed(&machine, assigned.clone(), applied.tasks.gone(&catalog)).await;
+            if applied.nodes.as_ref() != Some(&catalog.nodes) {
+                sync_encryption(&machine, &catalog).await;
+                if let Some(mtu) = rules::mtu(&catalog)
+                    && let Err(error) = connections::set_mtu(&machine, assigned, mtu).await
+                {
+                    tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
+                }
+                applied.nodes = Some(catalog.nodes.clone());
+            }
+            tokio::select! {
+                // Both watch arms are cancel-safe: the channel stays marked as changed.
+                changed = assignment.changed() => changed.context("node actor has exited")?,
+                _ = known.changed() => {}
+                () = sleep(FIREWALL_CHECK_INTERVAL) => {
+                    let is_guarded = machine.blocking(|machine| Ok(machine.network()?.is_firewall_loaded()?)).await;
+                    if applied.rules.is_some() && !is_guarded.unwrap_or(false) {
+                        tracing::error!("the firewall's nftables tables `dray` were deleted externally; recreating them");
+                        applied.rules = None;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Replaces the firewall rules. Returns the rules if the kernel accepted them.
+    async fn apply_firewall(&self, machine: &Machine, rules: FirewallRules) -> Option<FirewallRules> {
+        let guarded = machine
+            .blocking(move |machine| {
+                Ok((machine.network()?.apply_firewall(&rules).map_err(|e| anyhow!(e)), rules))
+            })
+            .await;
+        let (failure, rules) = match guarded {
+            Ok((Ok(()), rules)) => (None, Some(rules)),
+            Ok((Err(error), _)) | Err(error) => (Some(format!("{error:#}")), None),
+        };
+        if let Some(failure) = &failure {
+            tracing::error!(
+                "failed to install firewall rules, so this node's containers are not isolated from each other: {failure}"
+            );
+        }
+        let instances = rules.iter().flat_map(|rules| rules.instances.keys().cloned()).collect();
+        self.firewall.send_replace(FirewallStatus { instances, failure });
+        rules
+    }
+}
+
+/// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable because
+/// their `encryption` setting differs.
+async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) {
+    let (own, encrypts) = (machine.config.underlay_ip, machine.config.encryption == Encryption::Wireguard);
+    let keys = rules::keys(catalog, own);
+    let others = catalog.nodes.keys().filter(|underlay| **underlay != own);
+    for other in others.filter(|underlay| keys.contains_key(underlay) != encrypts) {
+        tracing::error!(
+            "tasks on this node can't reach tasks on the node at {other}, because only one of the two nodes \
+            uses encryption: set `encryption` to the same value on both"
+        );
+    }
+    if encrypts {
+        let set = move |machine: &Machine| Ok(machine.network()?.set_wireguard_peers(&keys)?);
+        if let Err(error) = machine.blocking(set).await {
+            tracing::error!("failed to configure WireGuard peers: {error:#}");
+        }
+    }
+}
+
+/// Attaches the service IP translation, seeded from the persisted catalog. Returns `None` if this machine
+/// doesn't support it.
+fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
+    let open = || {
+        let cgroup = unified(machine).context("no cgroup2 mount found")?;
+        let mut services = ServiceTable::new()?;
+        // Fill the table before attaching, so that no connection finds it empty.
+        services.replace(&rules::services(&catalog.current()))?;
+        let spec = machine.network()?.spec();
+        services.attach(&cgroup, spec.services, spec.resolver)?;
+        anyhow::Ok(services)
+    };
+    open()
+        .inspect_err(|error| {
+            tracing::error!("service IPs are unavailable to containers on this node: {error:#}")
+        })
+        .ok()
+}
+
+/// The parent cgroup of all containers in the cgroup v2 hierarchy.
+fn unified(machine: &Machine) -> Option<PathBuf> {
+    let hierarchies = &machine.cgroups.cgroup().hierarchies;
+    hierarchies
+        .iter()
+        .find(|hierarchy| hierarchy.version == CgroupVersion::V2)
+        .map(|hierarchy| hierarchy.dir.clone())
+}

@@ -1,0 +1,120 @@
+//! Applies cluster changes inside running containers' network namespaces: closes connections to departed
+//! tasks and adjusts the MTU.
+
+use crate::instance::live;
+use crate::machine::Machine;
+use anyhow::Result;
+use container_network::{NetNs, Transport};
+use container_runtime::ProcessHandle;
+use dray_model::assignment::Assignment;
+use dray_model::catalog::Catalog;
+use dray_model::ids::InstanceId;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// A set of task IP addresses.
+type Addresses = BTreeSet<Ipv4Addr>;
+
+/// Tracks the task IPs of the last catalog in order to detect departed tasks.
+#[derive(Debug, Default)]
+pub(super) struct KnownTasks {
+    /// The IPs of tasks that may have had a container, and the IPs of all tasks.
+    known: [Addresses; 2],
+    index: u64,
+}
+
+/// The tasks that have disappeared since the previous catalog.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct DepartedTasks {
+    /// Addresses at which no container is running, at least for now.
+    empty: Addresses,
+    /// Addresses that no longer belong to any task.
+    removed: Addresses,
+}
+
+impl KnownTasks {
+    /// Returns the tasks that have departed since the previous catalog. Ignores an older catalog from a
+    /// lagging scheduler.
+    pub(super) fn gone(&mut self, catalog: &Catalog) -> DepartedTasks {
+        if catalog.index < self.index {
+            return DepartedTasks::default();
+        }
+        let all = catalog.services.values().flat_map(|service| service.tasks.values());
+        let now = [
+            all.clone().filter(|task| !task.gone).map(|task| task.ip).collect(),
+            all.map(|task| task.ip).collect(),
+        ];
+        let gone = |which: usize| self.known[which].difference(&now[which]).copied().collect();
+        let gone = DepartedTasks { empty: gone(0), removed: gone(1) };
+        *self = KnownTasks { known: now, index: catalog.index };
+        gone
+    }
+}
+
+/// Closes local containers' connections to departed tasks, which would otherwise hang because no peer is left
+/// to reset them. UDP sockets are closed only if the task was removed, because datagrams reach a task that
+/// comes back.
+pub(super) async fn close_departed(machine: &Machine, assignment: Arc<Assignment>, gone: DepartedTasks) {
+    if gone == DepartedTasks::default() {
+        return;
+    }
+    let severed = machine.blocking(move |machine| {
+        for namespace in namespaces(machine, &assignment) {
+            namespace.abort_connections(Transport::Tcp, &gone.empty)?;
+            namespace.abort_connections(Transport::Udp, &gone.removed)?;
+        }
+        Ok(())
+    });
+    if let Err(error) = severed.await {
+        tracing::warn!("failed to close connections to departed tasks: {error:#}");
+    }
+}
+
+/// Sets the MTU of this node's containers to `mtu`, the largest that all nodes support.
+pub(super) async fn set_mtu(machine: &Machine, assignment: Arc<Assignment>, mtu: u32) -> Result<()> {
+    let namespaces = machine.blocking(move |machine| Ok(namespaces(machine, &assignment))).await?;
+    Ok(machine.network()?.set_overlay_mtu(mtu, &namespaces).await?)
+}
+
+/// The network namespaces of the tasks running on this node.
+fn namespaces(machine: &Machine, assignment: &Assignment) -> Vec<NetNs> {
+    let namespace = |id: InstanceId| {
+        let (_, state) = live(machine, &id).ok()?;
+        ProcessHandle::open(state.init?).ok()??.open_netns().ok().map(NetNs::from)
+    };
+    let instances =
+        assignment.tasks.values().map(|task| InstanceId { task: task.task.clone(), epoch: task.epoch });
+    instances.filter_map(namespace).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::catalog::{Service, ServiceTask};
+
+    #[test]
+    fn detects_departed_tasks() {
+        let ip = |last| Ipv4Addr::new(10, 88, 0, last);
+        let catalog = |index, tasks: &[(u8, bool)]| {
+            let tasks = tasks.iter().map(|(last, gone)| {
+                (u32::from(*last), ServiceTask { ip: ip(*last), ready: !gone, gone: *gone })
+            });
+            let service = Service { tasks: tasks.collect(), ..Service::default() };
+            Catalog { services: [("shop".parse().unwrap(), service)].into(), index, ..Catalog::default() }
+        };
+        let gone = |empty: &[u8], removed: &[u8]| {
+            let [empty, removed] = [empty, removed].map(|which| which.iter().copied().map(ip).collect());
+            DepartedTasks { empty, removed }
+        };
+        let mut tasks = KnownTasks::default();
+        assert_eq!(tasks.gone(&catalog(5, &[(1, false), (2, false), (3, true)])), gone(&[], &[]));
+        assert_eq!(tasks.gone(&catalog(4, &[(3, false)])), gone(&[], &[]), "an older catalog is ignored");
+        assert_eq!(tasks.gone(&catalog(6, &[(1, true), (3, false)])), gone(&[1, 2], &[2]));
+        assert_eq!(
+            tasks.gone(&catalog(7, &[(1, true), (3, false)])),
+            gone(&[], &[]),
+            "a departure is reported only once"
+        );
+    }
+}

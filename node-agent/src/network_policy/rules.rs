@@ -1,0 +1,99 @@
+//! Computes the firewall rules, service table, MTU and WireGuard peers from an assignment and a catalog. Does
+//! no I/O.
+
+use container_network::{FirewallRules, MTU_MIN, PublishedPort, Service, Transport};
+use dray_model::assignment::{Assignment, TaskAssignment};
+use dray_model::catalog::{self, Catalog};
+use dray_model::ids::InstanceId;
+use dray_model::migration::Side;
+use dray_model::spec::{Egress, NetworkPolicy, Protocol, SessionAffinity};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+/// Maps each service IP to its ready backend tasks.
+pub(super) fn services(catalog: &Catalog) -> BTreeMap<Ipv4Addr, Service> {
+    let service = |service: &catalog::Service| {
+        let sticky = service.session_affinity == SessionAffinity::ClientIp;
+        Some((service.address?, Service { tasks: service.ready().collect(), sticky }))
+    };
+    catalog.services.values().filter_map(service).collect()
+}
+
+/// The cluster-wide overlay MTU in bytes: the smallest that any node supports. `None` if not known yet.
+pub(super) fn mtu(catalog: &Catalog) -> Option<u32> {
+    catalog.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu >= MTU_MIN).min()
+}
+
+/// The WireGuard public keys of the other nodes that use encryption, by underlay address.
+pub(super) fn keys(catalog: &Catalog, own: Ipv4Addr) -> BTreeMap<Ipv4Addr, String> {
+    let others =
+        catalog.nodes.iter().filter(|(underlay, node)| **underlay != own && is_key(&node.public_key));
+    others.map(|(underlay, node)| (*underlay, node.public_key.clone())).collect()
+}
+
+/// Whether `text` is 32 bytes in base64. One invalid key would make `wg` reject all the others.
+fn is_key(text: &str) -> bool {
+    let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
+    text.strip_suffix('=').is_some_and(|digits| digits.len() == 43 && digits.bytes().all(is_digit))
+}
+
+/// Computes the node's firewall rules.
+pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_access: bool) -> FirewallRules {
+    let coming = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
+    let tasks: Vec<&TaskAssignment> =
+        assignment.tasks.values().chain(coming.map(|migration| &migration.task)).collect();
+    let closed = tasks.iter().filter_map(|task| Some((task.ip, allowed_sources(task, catalog)?)));
+    let sealed = tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
+    let name = |task: &&TaskAssignment| InstanceId { task: task.task.clone(), epoch: task.epoch }.to_string();
+    // Treat migrating tasks as remote, so that a new connection works on whichever node the task ends up.
+    let moving: BTreeSet<Ipv4Addr> =
+        assignment.migrations.values().map(|migration| migration.task.ip).collect();
+    let local_tasks: BTreeSet<Ipv4Addr> =
+        assignment.tasks.values().map(|task| task.ip).filter(|ip| !moving.contains(ip)).collect();
+    FirewallRules {
+        published: catalog.services.values().flat_map(|service| published(service, &local_tasks)).collect(),
+        local_tasks,
+        instances: tasks.iter().map(|task| (name(task), task.ip)).collect(),
+        ingress_restricted: closed.collect(),
+        egress_denied: sealed.collect(),
+        nodes: catalog.nodes.iter().map(|(underlay, node)| (*underlay, node.ip)).collect(),
+        allow_node_access,
+    }
+}
+
+/// The source addresses allowed to connect to a task, or `None` if unrestricted. Traffic from a published
+/// port has a node's source address, unless the task runs on the node that was dialed.
+fn allowed_sources(task: &TaskAssignment, catalog: &Catalog) -> Option<BTreeSet<Ipv4Addr>> {
+    let names = task.network.allow_from.as_ref()?;
+    let services = names.iter().filter_map(|name| catalog.services.get(name));
+    let mut admitted: BTreeSet<Ipv4Addr> =
+        services.flat_map(|s| s.tasks.values()).map(|task| task.ip).collect();
+    let is_published = task.template.ports().any(|port| port.publish.is_some());
+    if is_published || names.iter().any(|name| name.as_str() == NetworkPolicy::NODES) {
+        admitted.extend(catalog.nodes.values().map(|node| node.ip));
+    }
+    Some(admitted)
+}
+
+/// The backends of a service's published ports. Local tasks are preferred, because they see the client's real
+/// address. With session affinity, all nodes use the same set of backends.
+fn published(
+    service: &catalog::Service,
+    here: &BTreeSet<Ipv4Addr>,
+) -> impl Iterator<Item = ((Transport, u16), PublishedPort)> {
+    let ready: BTreeSet<Ipv4Addr> = service.ready().collect();
+    let near: BTreeSet<Ipv4Addr> = ready.intersection(here).copied().collect();
+    let sticky = service.session_affinity == SessionAffinity::ClientIp;
+    let tasks = if sticky || near.is_empty() { &ready } else { &near };
+    let to = Service { tasks: tasks.iter().copied().collect(), sticky };
+    service.ports.iter().filter_map(move |port| {
+        let transport = match port.protocol {
+            Protocol::Tcp => Transport::Tcp,
+            Protocol::Udp => Transport::Udp,
+        };
+        Some((
+            (transport, port.publish?),
+            PublishedPort { backends: to.clone(), port: port.port, ready: ready.clone() },
+        ))
+    })
+}

@@ -1,0 +1,229 @@
+//! Persists the assignment that this node has accepted from a leader. The agent writes it before acting on
+//! it.
+//!
+//! A restarted agent uses the persisted assignment to identify its containers before any scheduler responds.
+//! It doesn't authorize starting anything; only an assignment from a live session does. It may also be stale,
+//! because the agent continues if a write fails on a full disk. So irreversible actions wait for an
+//! assignment from a leader, which has a nonzero generation.
+//!
+//! `ledger.json` holds the node's addressing, which never changes, and is synced to disk. `assignment.json`
+//! is in the run directory and isn't synced: containers don't survive a reboot anyway, and frozen tasks would
+//! have to wait for the disk. The assignment's log position is copied to `position.json` shortly afterwards,
+//! so that a rebooted node still knows its cluster and how far the log had advanced.
+
+use crate::machine::{NodeAddressing, private_dir};
+use anyhow::{Context, Result};
+use dray_linux::file::{replace_file, replace_file_durably};
+use dray_model::LogPosition;
+use dray_model::assignment::Assignment;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+/// On-disk store for the node's cluster membership, assignment and log position.
+#[derive(Debug)]
+pub(crate) struct StateStore {
+    dir: PathBuf,
+    run_dir: PathBuf,
+    boot_id: String,
+    /// The membership last synced to disk by this process, used to skip redundant writes.
+    synced: Mutex<Option<Membership>>,
+}
+
+/// The node's persisted state: its cluster membership and its last assignment.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct PersistedState {
+    pub(crate) membership: Membership,
+    /// The last assignment accepted since the machine booted.
+    pub(crate) assignment: Assignment,
+}
+
+/// The node's cluster membership, which survives a reboot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Membership {
+    /// The node's addressing in the overlay network. `None` until the node has joined.
+    pub(crate) place: Option<NodeAddressing>,
+    /// Lease duration in milliseconds. Zero until known.
+    pub(crate) lease_ms: u64,
+}
+
+/// The contents of `assignment.json`, which are valid only while the machine has the same boot ID.
+#[derive(Serialize, Deserialize)]
+struct AssignmentFile {
+    boot_id: String,
+    assignment: Assignment,
+}
+
+impl StateStore {
+    /// Opens the store. `dir` is created with root-only access; `run_dir` must already exist.
+    pub(crate) fn open(dir: PathBuf, run_dir: PathBuf) -> Result<StateStore> {
+        private_dir(&dir)?;
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .context("failed to read the boot ID")?;
+        Ok(StateStore { dir, run_dir, boot_id: boot_id.trim().into(), synced: Mutex::default() })
+    }
+
+    fn membership_path(&self) -> PathBuf {
+        self.dir.join("ledger.json")
+    }
+
+    fn position_path(&self) -> PathBuf {
+        self.dir.join("position.json")
+    }
+
+    fn assignment_path(&self) -> PathBuf {
+        self.run_dir.join("assignment.json")
+    }
+
+    /// Reads the persisted state, or an empty one if there is none. The assignment's generation is reset to
+    /// zero, because no leader has confirmed it.
+    pub(crate) fn read(&self) -> Result<PersistedState> {
+        let membership: Membership = read(&self.membership_path())?.unwrap_or_default();
+        let accepted = read::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
+            // Only a power loss corrupts this file, and no container survives one.
+            tracing::warn!("failed to read the persisted assignment; starting without it: {error:#}");
+            None
+        });
+        let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
+        let assignment = accepted.map(|accepted| accepted.assignment).unwrap_or_default();
+        let position = LogPosition::latest([read(&self.position_path())?, assignment.position]);
+        Ok(PersistedState { membership, assignment: Assignment { generation: 0, position, ..assignment } })
+    }
+
+    /// Durably writes an assignment's log position so that it survives a reboot. Blocks on fsync.
+    pub(crate) fn write_position(&self, position: &LogPosition) -> Result<()> {
+        replace(&self.position_path(), position, replace_file_durably)
+    }
+
+    /// Persists the state. Each file is replaced atomically, and a failure to write one doesn't prevent
+    /// writing the other.
+    pub(crate) fn write(&self, page: &PersistedState) -> Result<()> {
+        let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: page.assignment.clone() };
+        let written = replace(&self.assignment_path(), &accepted, replace_file);
+        self.write_membership(&page.membership).and(written)
+    }
+
+    fn write_membership(&self, health_status: &Membership) -> Result<()> {
+        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        if synced.as_ref() != Some(health_status) {
+            replace(&self.membership_path(), health_status, replace_file_durably)?;
+            *synced = Some(health_status.clone());
+        }
+        Ok(())
+    }
+}
+
+/// Reads and parses a JSON file. Returns `None` if the file doesn't exist.
+fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    match std::fs::read(path) {
+        Ok(bytes) => {
+            let content = serde_json::from_slice(&bytes);
+            content.map(Some).with_context(|| format!("failed to parse {}", path.display()))
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("failed to read {}", path.display())),
+    }
+}
+
+/// Serializes `content` as JSON and replaces the file using `put`, which decides whether the write is synced.
+fn replace(
+    path: &Path,
+    content: &impl Serialize,
+    put: fn(&Path, &[u8]) -> std::io::Result<()>,
+) -> Result<()> {
+    let bytes = serde_json::to_vec(content).context("failed to serialize the node state")?;
+    put(path, &bytes).with_context(|| format!("failed to write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    fn open_store(dir: &Path) -> StateStore {
+        std::fs::create_dir_all(dir.join("run")).unwrap();
+        StateStore::open(dir.join("ledger"), dir.join("run")).unwrap()
+    }
+
+    fn sample_state() -> PersistedState {
+        let place =
+            NodeAddressing { cidr: "10.88.0.0/16".parse().unwrap(), overlay_ip: [10, 88, 0, 1].into() };
+        let membership = Membership { place: Some(place), lease_ms: 5 };
+        PersistedState { membership, assignment: Assignment { generation: 7, ..Assignment::default() } }
+    }
+
+    #[test]
+    fn state_round_trips() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(open_store(dir.path()).read().unwrap(), PersistedState::default());
+        open_store(dir.path()).write(&sample_state()).unwrap();
+        let assignment = Assignment { generation: 0, ..sample_state().assignment };
+        assert_eq!(open_store(dir.path()).read().unwrap(), PersistedState { assignment, ..sample_state() });
+    }
+
+    #[test]
+    fn files_are_readable_only_by_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let mode = |name| dir.path().join(name).metadata().unwrap().permissions().mode() & 0o777;
+        for name in ["assignment.json", "assignment.new"] {
+            std::fs::write(open_store(dir.path()).run_dir.join(name), "null").unwrap();
+        }
+        open_store(dir.path()).write(&sample_state()).unwrap();
+        assert_eq!(
+            (mode("run/assignment.json"), mode("ledger/ledger.json"), mode("ledger")),
+            (0o600, 0o600, 0o700)
+        );
+    }
+
+    #[test]
+    fn one_failed_write_does_not_block_the_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let lost = open_store(dir.path());
+        std::fs::remove_dir(dir.path().join("ledger")).unwrap();
+        assert!(lost.write(&sample_state()).is_err());
+        assert!(lost.assignment_path().exists());
+        let found = open_store(dir.path());
+        std::fs::remove_dir_all(dir.path().join("run")).unwrap();
+        assert!(found.write(&sample_state()).is_err());
+        assert_eq!(
+            found.read().unwrap(),
+            PersistedState { assignment: Assignment::default(), ..sample_state() }
+        );
+    }
+
+    #[test]
+    fn reboot_discards_assignment() {
+        let dir = tempfile::tempdir().unwrap();
+        open_store(dir.path()).write(&sample_state()).unwrap();
+        let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
+        assert_eq!(
+            rebooted.read().unwrap(),
+            PersistedState { assignment: Assignment::default(), ..sample_state() }
+        );
+        std::fs::write(rebooted.assignment_path(), b"{\"boot_id\":").unwrap();
+        assert_eq!(rebooted.read().unwrap().membership, sample_state().membership);
+    }
+
+    #[test]
+    fn log_position_survives_reboot() {
+        let dir = tempfile::tempdir().unwrap();
+        let at =
+            |index| LogPosition { cluster: dray_model::ClusterId(1), generation: 1, leadership: 2, index };
+        let assignment = Assignment { position: Some(at(9)), ..sample_state().assignment };
+        open_store(dir.path()).write(&PersistedState { assignment, ..sample_state() }).unwrap();
+        open_store(dir.path()).write_position(&at(7)).unwrap();
+        assert_eq!(open_store(dir.path()).read().unwrap().assignment.position, Some(at(9)));
+        let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
+        assert_eq!(rebooted.read().unwrap().assignment.position, Some(at(7)));
+    }
+
+    #[test]
+    fn corrupt_membership_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let persisted = open_store(dir.path());
+        std::fs::write(persisted.membership_path(), b"{\"place\":").unwrap();
+        assert!(persisted.read().is_err());
+    }
+}

@@ -1,0 +1,42 @@
+//! Tracks recent imports on this node that may not be in the Raft log yet.
+//!
+//! The node garbage-collects whatever is not assigned to it. A fresh import can't be assigned yet, so it gets
+//! a grace period.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long an import may take to appear in the Raft log.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Names of recent imports, each with the end of its grace period. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct PendingImports<K>(Arc<Mutex<BTreeMap<K, Instant>>>);
+
+impl<K: Ord + Clone> PendingImports<K> {
+    pub(crate) fn new() -> PendingImports<K> {
+        PendingImports(Arc::default())
+    }
+
+    /// Protects a fresh import from garbage collection for [`IMPORT_TIMEOUT`].
+    pub(crate) fn insert(&self, imported: K) {
+        self.insert_with_timeout(imported, IMPORT_TIMEOUT);
+    }
+
+    /// Protects a fresh import from garbage collection for `timeout`.
+    pub(crate) fn insert_with_timeout(&self, imported: K, timeout: Duration) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(imported, Instant::now() + timeout);
+    }
+
+    /// Drops the imports that have reached the Raft log (`is_known`) or whose grace period has expired.
+    pub(crate) fn prune(&self, is_known: impl Fn(&K) -> bool) {
+        let mut imported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        imported.retain(|key, until| Instant::now() < *until && !is_known(key));
+    }
+
+    /// All imports that may not be in the Raft log yet.
+    pub(crate) fn all(&self) -> BTreeSet<K> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
+    }
+}

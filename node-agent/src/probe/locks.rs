@@ -1,0 +1,34 @@
+//! Per-instance locks that keep health probes from overlapping with a migration or checkpoint.
+//!
+//! CRIU can't dump an exec probe's process, because its parent is outside the container. So a migration or
+//! checkpoint takes the instance's lock first. By then the node actor has cancelled any probe in flight.
+
+use crate::instance::InstanceMap;
+use dray_model::ids::InstanceId;
+use std::sync::{Arc, Weak};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+/// One probe lock per instance. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ProbeLocks(InstanceMap<Weak<Mutex<()>>>);
+
+/// Holds an instance's probe lock until dropped.
+pub(crate) type ProbeGuard = OwnedMutexGuard<()>;
+
+impl ProbeLocks {
+    /// Acquires an instance's probe lock.
+    pub(crate) async fn lock(&self, id: &InstanceId) -> ProbeGuard {
+        self.mutex_for(id).lock_owned().await
+    }
+
+    fn mutex_for(&self, id: &InstanceId) -> Arc<Mutex<()>> {
+        let mut all = self.0.lock();
+        if let Some(known) = all.get(id).and_then(Weak::upgrade) {
+            return known;
+        }
+        all.retain(|_, turn| turn.strong_count() > 0);
+        let turn = Arc::default();
+        all.insert(id.clone(), Arc::downgrade(&turn));
+        turn
+    }
+}

@@ -1,0 +1,95 @@
+//! Receives memory over an additional, parallel connection.
+//!
+//! The pages go into the page store of the running transfer. The end of a pre-copy round is acknowledged once
+//! all earlier pages are stored. The source sends nothing here that must be ordered relative to another
+//! connection.
+
+use super::MigrationTarget;
+use super::store::StoreCommand;
+use crate::transfer::decode;
+use anyhow::{Context as _, Result, anyhow, bail};
+use dray_model::NodeName;
+use dray_model::ids::{Epoch, InstanceId, MigrationId};
+use dray_model::migration::Side;
+use dray_proto::v1::migrate_request::Message;
+use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+/// How long to wait for the first pages on the main connection, which create the page store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+type StoreSender = mpsc::Sender<StoreCommand>;
+
+/// Handles a parallel memory stream from the source of a running transfer.
+pub(crate) async fn receive(
+    target: MigrationTarget,
+    source: NodeName,
+    mut requests: Streaming<MigrateRequest>,
+) -> Result<ReceiverStream<Result<MigrateResponse, Status>>, Status> {
+    let first = requests.message().await?.and_then(|request| request.message);
+    let Some(Message::Start(start)) = first else {
+        return Err(Status::invalid_argument("the first message must identify the migration"));
+    };
+    let id = incoming(&target, &source, &start)?;
+    let commands = wait_for_store(&target, &id).await?;
+    let (answer, answers) = mpsc::channel(4);
+    tokio::spawn(async move {
+        if let Err(error) = receive_pages(requests, &commands, &answer).await {
+            tracing::warn!(instance = %id, "failed to receive parallel memory stream: {error:#}");
+            // The send fails only if the source has disconnected.
+            let _ = answer.send(Err(Status::aborted(format!("{error:#}")))).await;
+        }
+    });
+    Ok(ReceiverStream::new(answers))
+}
+
+/// Looks up the instance that `source` is migrating in this node's assignment.
+fn incoming(target: &MigrationTarget, source: &NodeName, start: &MigrateStart) -> Result<InstanceId, Status> {
+    let malformed = |_| Status::invalid_argument("invalid migration ID");
+    let migration: MigrationId = start.migration.parse().map_err(malformed)?;
+    let assignment = target.node.assignment();
+    let assigned = assignment.migrations.get(&migration).filter(|m| m.side == Side::Target);
+    let assigned = assigned.filter(|m| m.peer == *source && m.task.epoch == Epoch(start.epoch));
+    let assigned = assigned
+        .ok_or_else(|| Status::permission_denied(format!("{source} is not the source of {migration}")))?;
+    Ok(InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch })
+}
+
+async fn wait_for_store(target: &MigrationTarget, id: &InstanceId) -> Result<StoreSender, Status> {
+    let mut stores = target.stores.subscribe();
+    let found = timeout(STORE_TIMEOUT, stores.wait_for(|stores| stores.contains_key(id))).await;
+    let commands = found.ok().and_then(Result::ok).and_then(|stores| stores.get(id).cloned());
+    commands.ok_or_else(|| Status::failed_precondition(format!("this node is not receiving memory for {id}")))
+}
+
+async fn receive_pages(
+    mut requests: Streaming<MigrateRequest>,
+    commands: &StoreSender,
+    answer: &mpsc::Sender<Result<MigrateResponse, Status>>,
+) -> Result<()> {
+    let over = || anyhow!("the page store is closed");
+    // The source closes the connection after the last round.
+    while let Some(request) = requests.message().await.context("lost connection to the source")? {
+        match request.message {
+            Some(Message::Pages(pages)) => {
+                let pages = tokio::task::block_in_place(|| decode(pages))?;
+                commands.send(StoreCommand::Decoded(pages)).await.map_err(|_| over())?;
+            }
+            Some(Message::Round(round)) => {
+                let (done, settled) = oneshot::channel();
+                commands.send(StoreCommand::Barrier(done)).await.map_err(|_| over())?;
+                settled.await.map_err(|_| over())?;
+                let stored = MigrateStored { round: round.number, position: 0 };
+                let message = Some(migrate_response::Message::Stored(stored));
+                // The send fails only if the source has disconnected.
+                let _ = answer.send(Ok(MigrateResponse { message })).await;
+            }
+            other => bail!("unexpected message on a memory stream: {other:?}"),
+        }
+    }
+    Ok(())
+}

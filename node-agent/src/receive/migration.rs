@@ -1,0 +1,162 @@
+//! Receives a task from a migration source, restores it, and keeps it frozen until the migration commits or
+//! aborts.
+//!
+//! ```text
+//! Start -> (authorized by the node loop) -> memory and archives -> End -> received -> restore -> frozen
+//! ```
+//!
+//! Errors are reported to the node's event loop, which requests an abort. They are also sent to the source,
+//! so that both sides report the same reason.
+
+use super::MigrationTarget;
+use super::inbox::Inbox;
+use super::requirements::check_requirements;
+use super::restore::PreparedRestore;
+use super::stream::{ResponseSender, SourceFailed, receive_all, respond};
+use super::unpack::{FileOwnership, IncomingTask};
+use crate::clock::Stopwatch;
+use crate::failpoint;
+use crate::handle::{IncomingMigration, NodeMessage};
+use agent_core::InstanceEvent;
+use agent_core::versions::{TransferPeer, VersionRange, negotiate};
+use anyhow::{Result, anyhow, ensure};
+use container_checkpoint::preflight::TargetRequirements;
+use dray_model::NodeName;
+use dray_model::ids::MigrationId;
+use dray_model::migration::{MigrationStep, Side};
+use dray_proto::v1::migrate_request::Message;
+use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+type Requests = Streaming<MigrateRequest>;
+
+/// Handles the stream from a migration source, provided that this node is prepared for the migration.
+pub(crate) async fn receive(
+    target: MigrationTarget,
+    source: NodeName,
+    mut requests: Requests,
+) -> Result<ReceiverStream<Result<MigrateResponse, Status>>, Status> {
+    let first = requests.message().await?.and_then(|request| request.message);
+    let Some(Message::Start(start)) = first else {
+        return Err(Status::invalid_argument("the first message must identify the migration"));
+    };
+    let migration: MigrationId =
+        start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?;
+    let incoming = authorize(&target, migration, source).await?;
+    let needs = match check_compatibility(&target, &incoming, &start) {
+        Ok(needs) => needs,
+        Err(error) => {
+            fail(&target, &incoming, &format!("{error:#}")).await;
+            return Err(Status::failed_precondition(format!("{error:#}")));
+        }
+    };
+    let (answer, answers) = mpsc::channel(4);
+    tokio::spawn(async move {
+        let ownership = FileOwnership { ip: incoming.migration.task.ip, previous_first_id: None };
+        let (id, volumes) = (incoming.id.clone(), incoming.migration.task.volumes.clone());
+        let verify = Some(incoming.migration.params.verify);
+        let inbox = Inbox::new(&target, IncomingTask { id, ownership, needs, volumes, verify });
+        let done = run_migration(&target, &incoming, inbox, requests, &answer).await;
+        match done {
+            Ok(steps) => target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await,
+            Err(error) => {
+                tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
+                let reason = format!("{error:#}");
+                // The migration record names the node that failed.
+                let place = error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
+                fail(&target, &incoming, &(place.unwrap_or_default() + &reason)).await;
+                // The send fails only if the source has disconnected.
+                let _ = answer.send(Err(Status::aborted(reason))).await;
+            }
+        }
+    });
+    Ok(ReceiverStream::new(answers))
+}
+
+/// Parses the task's requirements. Fails if this node doesn't meet them or doesn't support the source's
+/// protocol version.
+fn check_compatibility(
+    target: &MigrationTarget,
+    incoming: &IncomingMigration,
+    start: &MigrateStart,
+) -> Result<TargetRequirements> {
+    ensure!(
+        start.task == incoming.id.task.to_string(),
+        "the source sent a task that does not belong to this migration"
+    );
+    let source =
+        TransferPeer { node: &incoming.migration.peer, supported: VersionRange::only(start.version) };
+    negotiate(
+        source,
+        TransferPeer { node: &target.machine.config.name, supported: crate::transfer::versions() },
+    )?;
+    let (needs, unmet) = check_requirements(&target.machine, &start.needs)?;
+    let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
+    ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));
+    let (there, here) = (needs.first_id, target.machine.config.first_id);
+    ensure!(
+        there == here,
+        "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on the source; restart the task instead"
+    );
+    Ok(needs)
+}
+
+/// Asks the node's event loop to authorize an incoming migration. Any caller other than the migration's
+/// source gets the same error as for an unknown migration.
+async fn authorize(
+    target: &MigrationTarget,
+    migration: MigrationId,
+    source: NodeName,
+) -> Result<IncomingMigration, Status> {
+    let (reply, incoming) = oneshot::channel();
+    let unprepared = format!("this node is not prepared for migration {migration} from {source}");
+    target.node.send(NodeMessage::Receive(migration, source, reply)).await;
+    incoming.await.ok().flatten().ok_or_else(|| Status::failed_precondition(unprepared))
+}
+
+async fn fail(target: &MigrationTarget, incoming: &IncomingMigration, message: &str) {
+    target.node.send_event(&incoming.id, InstanceEvent::Broken { message: message.into() }).await;
+}
+
+/// Receives and restores the task. On failure, this node's network state is left unchanged.
+async fn run_migration(
+    target: &MigrationTarget,
+    incoming: &IncomingMigration,
+    inbox: Inbox,
+    requests: Requests,
+    answer: &ResponseSender,
+) -> Result<Vec<MigrationStep>> {
+    let (registered_tx, registered_rx) = oneshot::channel();
+    let mut ready =
+        PreparedRestore::new(target, &incoming.id, &incoming.migration.task, registered_rx).await?;
+    // The node's event loop already knows the incoming task, so its exit can be reported from now on.
+    let _ = registered_tx.send(());
+    let done = tokio::select! {
+        // On cancellation, any partial work is removed along with the instance.
+        done = receive_and_restore(target, &mut ready, inbox, requests, answer) => done,
+        () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
+    };
+    if done.is_err() {
+        ready.abort().await;
+    }
+    done
+}
+
+async fn receive_and_restore(
+    target: &MigrationTarget,
+    ready: &mut PreparedRestore,
+    inbox: Inbox,
+    requests: Requests,
+    answer: &ResponseSender,
+) -> Result<Vec<MigrationStep>> {
+    let mut clock = Stopwatch::start(Side::Target);
+    let received = receive_all(inbox, ready, requests, answer, &mut clock).await?;
+    respond(answer, migrate_response::Message::Received(true)).await;
+    failpoint::reach(&target.machine.config.name, "target-received").await?;
+    ready.restore(received, &mut clock).await?;
+    failpoint::reach(&target.machine.config.name, "target-restored").await?;
+    clock.split("verify", ready.ensure_held().await?);
+    Ok(clock.steps)
+}

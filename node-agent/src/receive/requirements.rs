@@ -1,0 +1,75 @@
+//! Checks whether this node meets the requirements of an incoming task.
+
+use crate::instance::{TaskDemand, dump_free_bytes};
+use crate::machine::Machine;
+use anyhow::{Context as _, Result};
+use container_checkpoint::preflight::{Blocker, TargetCapacity, TargetRequirements, TargetResource};
+use dray_model::node::is_older;
+use std::fmt;
+
+/// Why this node can't accept a task.
+pub(crate) enum UnmetRequirement {
+    /// The node lacks a feature or resource.
+    Blocker(Blocker),
+    /// A container has written more than this node's limit, and would be killed after the migration.
+    WritableLayerTooLarge { written_bytes: u64, allowed_bytes: u64 },
+}
+
+impl fmt::Display for UnmetRequirement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            UnmetRequirement::Blocker(
+                need @ Blocker::InsufficientCapacity { of: TargetResource::Disk, .. },
+            ) => {
+                write!(f, "{need} (excluding the space reserved by `limits.disk_reserve`)")
+            }
+            UnmetRequirement::Blocker(need) => write!(f, "{need}"),
+            UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes } => write!(
+                f,
+                "the task has written {} MiB outside its volumes, but the target allows {} MiB \
+                 (`limits.container_files`): choose another target, or raise that limit",
+                written_bytes.div_ceil(1 << 20),
+                allowed_bytes >> 20
+            ),
+        }
+    }
+}
+
+/// Parses a task's requirements as serialized by the source. Returns them along with those that this node
+/// doesn't meet.
+pub(crate) fn check_requirements(
+    machine: &Machine,
+    needs: &[u8],
+) -> Result<(TargetRequirements, Vec<UnmetRequirement>)> {
+    let TaskDemand { needs, written_bytes } =
+        serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
+    let mut offer = TargetCapacity::measure(&needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
+    offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes);
+    let mut unmet = needs.unmet(&offer);
+    unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
+    let allowed_bytes = machine.limits.container_files_bytes;
+    let files = (written_bytes > allowed_bytes)
+        .then_some(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
+    Ok((needs, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
+}
+
+/// Returns a blocker if this node's CRIU is older than the source's. The scheduler applies the same rule when
+/// it picks a target.
+fn older_criu(here: &str, source: String) -> Option<Blocker> {
+    is_older(here, &source).then(|| Blocker::OlderCriu { source, target: here.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_criu_blocks_migration() {
+        let message = |here, source: &str| older_criu(here, source.into()).map(|blocker| blocker.to_string());
+        assert_eq!(message("4.2", "4.2.1"), None);
+        assert!(
+            message("4.1.1", "4.2")
+                .is_some_and(|message| message.contains("CRIU 4.1.1 is older than the source's 4.2"))
+        );
+    }
+}

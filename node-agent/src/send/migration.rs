@@ -1,0 +1,371 @@
+//! Drives an outgoing transfer: pre-copies a running container, freezes it, dumps it with CRIU, and sends the
+//! remaining state.
+//!
+//! ```text
+//! preflight -> stream open -> pre-copy -> CRIU started -> [ frozen, isolated, held ] -> dumped -> sent
+//!     '------------ running ----------------------------'   '--- frozen until commit (kill) or abort (thaw) --->
+//! ```
+//!
+//! A failure before the freeze leaves the container unchanged. After the freeze, only [`thaw::thaw`] resumes
+//! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
+
+use super::freeze::{CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump};
+use super::memory::MemorySender;
+use super::precopy::Precopy;
+use super::progress::ProgressReporter;
+use super::stream::MigrationStream;
+use super::task::DumpCandidate;
+use super::throttle::{Throttle, lift_throttle};
+use super::trees::FileSender;
+use super::{MigrationSource, stop_and_copy, thaw};
+use crate::failpoint;
+use crate::instance::lift_io_limits;
+use crate::transfer::CHUNK_BYTES;
+use agent_core::InstanceEvent;
+use agent_core::connections::ConnectionScaler;
+use agent_core::converge::{PrecopyController, PrecopyPolicy};
+use anyhow::{Context as _, Result, anyhow};
+use container_checkpoint::dirty::{DirtyPageTracker, TrackingEngine};
+use container_checkpoint::preflight::deferred::DeferAcceptPorts;
+use container_checkpoint::verify::VerifyMode;
+use dray_linux::clock::unix_us;
+use dray_model::NodeName;
+use dray_model::assignment::MigrationAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::migration::{MigrationParams, MigrationStats, PreCopyRound};
+use dray_model::spec::{MigrationMode, OnTimeout, Verification};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of freeze retries after a transient blocker, such as a TCP handshake in progress.
+const MAX_FREEZE_RETRIES: u32 = 24;
+/// Number of freeze attempts that are also retried for an unread UDP datagram. Later attempts let CRIU drop
+/// it, as a network might.
+const DATAGRAM_WAIT_ATTEMPTS: u32 = 6;
+/// How long before a retried freeze to start buffering incoming packets, so that the container can accept all
+/// pending connections.
+const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
+/// Delay before the first freeze retry. Doubles for each of the next three retries.
+const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// The parameters of a transfer, for either a migration or a checkpoint.
+#[derive(Debug, Clone)]
+pub(super) struct TransferRequest {
+    pub(super) params: MigrationParams,
+    pub(super) ip: Ipv4Addr,
+    pub(super) deadline_ms: Option<u64>,
+    /// The destination node: the migration target, or this node for a checkpoint.
+    pub(super) to: NodeName,
+    /// The migration, or `None` when taking a checkpoint.
+    pub(super) migration: Option<MigrationAssignment>,
+}
+
+impl TransferRequest {
+    fn for_migration(migration: &MigrationAssignment) -> TransferRequest {
+        TransferRequest {
+            params: migration.params,
+            ip: migration.task.ip,
+            deadline_ms: migration.deadline_ms,
+            to: migration.peer.clone(),
+            migration: Some(migration.clone()),
+        }
+    }
+}
+
+/// Why a transfer failed, and whether the container was left frozen.
+pub(super) struct TransferFailure {
+    pub(super) cause: anyhow::Error,
+    pub(super) frozen: bool,
+    /// Statistics collected before the failure.
+    pub(super) stats: MigrationStats,
+}
+
+impl TransferFailure {
+    pub(super) fn new(cause: anyhow::Error, frozen: bool) -> TransferFailure {
+        TransferFailure { cause, frozen, stats: MigrationStats::default() }
+    }
+
+    /// Adds the pre-copy statistics to the failure.
+    fn with_precopy_stats(self, copied: &PrecopyStats) -> TransferFailure {
+        TransferFailure { stats: copied.merge_into(MigrationStats::default()), ..self }
+    }
+}
+
+/// Wraps an error that leaves the container running.
+pub(super) fn failed_while_running(cause: anyhow::Error) -> TransferFailure {
+    TransferFailure::new(cause, false)
+}
+
+/// Sends a container to a migration's target. On success, the container is left frozen.
+pub(crate) async fn send(
+    source: &MigrationSource,
+    id: &InstanceId,
+    migration: &MigrationAssignment,
+    cancel: &CancellationToken,
+) -> InstanceEvent {
+    match try_send(source, id, migration, cancel).await {
+        Ok(stats) => InstanceEvent::Sent { stats },
+        Err(TransferFailure { cause, frozen, stats }) => {
+            tracing::warn!(instance = %id, frozen, "failed to send container: {cause:#}");
+            if !frozen {
+                unthrottle(source, id).await;
+            }
+            InstanceEvent::SendFailed { message: format!("{cause:#}"), frozen, stats }
+        }
+    }
+}
+
+/// Restores the CPU quota of a container that keeps running, if it was throttled.
+pub(super) async fn unthrottle(source: &MigrationSource, id: &InstanceId) {
+    let name = id.clone();
+    if let Err(error) = source.machine.blocking(move |machine| lift_throttle(machine, &name)).await {
+        tracing::error!(instance = %id, "failed to restore the container's CPU quota: {error:#}");
+    }
+}
+
+async fn try_send(
+    source: &MigrationSource,
+    id: &InstanceId,
+    migration: &MigrationAssignment,
+    cancel: &CancellationToken,
+) -> Result<MigrationStats, TransferFailure> {
+    let subject = preflight(source, id, migration.params).await.map_err(failed_while_running)?;
+    let stream = MigrationStream::open(source, migration, (id, &subject), cancel)
+        .await
+        .map_err(failed_while_running)?;
+    let sending = OutgoingTransfer {
+        source,
+        id,
+        request: TransferRequest::for_migration(migration),
+        cancel,
+        subject,
+        stream,
+    };
+    let mut sent = sending.run().await;
+    if let Err(TransferFailure { cause, .. }) = &mut sent
+        && !cancel.is_cancelled()
+        && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
+    {
+        *cause = anyhow!("{}: {reason}", migration.peer);
+    }
+    sent
+}
+
+/// Checks that a container can be migrated, and prepares its dump directories.
+pub(super) async fn preflight(
+    source: &MigrationSource,
+    id: &InstanceId,
+    params: MigrationParams,
+) -> Result<DumpCandidate> {
+    let id = id.clone();
+    source
+        .machine
+        .blocking(move |machine| {
+            let mut subject = DumpCandidate::inspect(machine, &id)?;
+            if params.verify == Verification::Contents {
+                subject.require_checksums();
+            }
+            // Clear leftovers of an earlier dump before the free space is measured.
+            subject.clear_dumps()?;
+            subject.check(machine, params)?;
+            lift_throttle(machine, &id)?;
+            // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
+            // canceled.
+            lift_io_limits(machine, &id);
+            Ok(subject)
+        })
+        .await
+}
+
+/// Statistics of the pre-copy phase.
+struct PrecopyStats {
+    rounds: Vec<PreCopyRound>,
+    throttle_percent: u32,
+}
+
+impl PrecopyStats {
+    /// Returns `stats` with the pre-copy statistics filled in.
+    fn merge_into(&self, stats: MigrationStats) -> MigrationStats {
+        MigrationStats { rounds: self.rounds.clone(), throttle_percent: self.throttle_percent, ..stats }
+    }
+}
+
+/// An outgoing transfer in progress: the task and the stream that it is sent to.
+pub(super) struct OutgoingTransfer<'a> {
+    pub(super) source: &'a MigrationSource,
+    pub(super) id: &'a InstanceId,
+    pub(super) request: TransferRequest,
+    pub(super) cancel: &'a CancellationToken,
+    pub(super) subject: DumpCandidate,
+    pub(super) stream: MigrationStream,
+}
+
+impl OutgoingTransfer<'_> {
+    pub(super) async fn run(&self) -> Result<MigrationStats, TransferFailure> {
+        let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
+        let (left, copied) = self.precopy(&throttle).await.map_err(failed_while_running)?;
+        let left = left.map_err(|cause| failed_while_running(cause).with_precopy_stats(&copied))?;
+        let dumped =
+            self.freeze(left, &throttle).await.map_err(|failure| failure.with_precopy_stats(&copied))?;
+        let carried = self.send_final_state(dumped).await;
+        let stats = carried.map_err(|cause| TransferFailure::new(cause, true).with_precopy_stats(&copied))?;
+        Ok(copied.merge_into(stats))
+    }
+
+    /// Runs the pre-copy phase, which can be canceled at any time. Returns the statistics even if pre-copy
+    /// fails.
+    async fn precopy(&self, throttle: &Throttle) -> Result<(Result<RemainingState>, PrecopyStats)> {
+        let outbox = &self.stream.outbox;
+        let costs = self.source.history.costs(&self.id.task, &self.request.to);
+        let tracker = |engine, one: &DumpCandidate| {
+            let tracker = DirtyPageTracker::new(engine, one.spec.freezer.clone());
+            if self.request.migration.is_some() { tracker.with_files() } else { tracker }
+        };
+        let track =
+            |engine| self.subject.all().map(|one| (one.member.number, tracker(engine, one))).collect();
+        let rules = rules(self.request.params).end_before(
+            self.request.deadline_ms,
+            unix_us() / 1000,
+            CHUNK_BYTES as u64,
+        );
+        let mut precopy = Precopy {
+            source: self.source.clone(),
+            id: self.id.clone(),
+            migration: self.request.migration.clone(),
+            connections: self.connections(),
+            stream: self.stream.clone(),
+            memory: engine(self.request.params)
+                .map(|engine| MemorySender::new(track(engine), outbox.clone())),
+            trees: FileSender::open(self.source, self.id, &self.subject, outbox)?,
+            throttle: throttle.clone(),
+            converge: PrecopyController::new(rules, costs.bandwidth),
+            reporter: ProgressReporter::new(
+                &self.source.transfers,
+                self.request.migration.as_ref().map(|m| m.migration),
+                outbox,
+            ),
+            cancel: self.cancel.clone(),
+            deferring: DeferAcceptPorts {
+                init: self.subject.spec.init,
+                ports: self.subject.report.defer_accept_ports.clone(),
+            },
+            wait_for_closed_sockets: self.waits_for_closed_sockets(),
+            fixed_freeze_cost: costs.fixed,
+            rounds: Vec::new(),
+            reported_converged: false,
+            throttle_percent: 0,
+        };
+        let to = self.request.to.clone();
+        let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
+        let history = self.source.history.clone();
+        let copied = self.source.machine.blocking(move |_| {
+            let result = precopy.run();
+            if result.is_ok() && !precopy.rounds.is_empty() {
+                history.record_bandwidth(&to, precopy.converge.bandwidth());
+            }
+            let postcopy_threshold_bytes =
+                is_postcopy.then(|| precopy.converge.budget_bytes(precopy.fixed_freeze_cost));
+            let Precopy { memory, trees, rounds, throttle_percent, .. } = precopy;
+            let left = result.map(|()| RemainingState { memory, postcopy_threshold_bytes, trees });
+            Ok((left, PrecopyStats { rounds, throttle_percent }))
+        });
+        copied.await
+    }
+
+    /// Returns whether the freeze must wait for closed sockets to finish sending. Not for checkpoints, which
+    /// keep no connections, nor on nodes configured to accept such losses.
+    fn waits_for_closed_sockets(&self) -> bool {
+        self.request.migration.is_some()
+            && self.source.machine.config.migration.verify != VerifyMode::Security
+    }
+
+    /// Determines how many parallel connections the transfer may open.
+    fn connections(&self) -> ConnectionScaler {
+        let config = self.source.machine.config.migration;
+        let is_limited = config.bandwidth.is_some()
+            || self.request.params.bandwidth_bytes_per_s.is_some()
+            || self.request.migration.is_none();
+        ConnectionScaler::new(self.source.machine.about.capabilities.cpus, config.connections, is_limited)
+    }
+
+    /// Freezes the container and dumps it with CRIU. Cancellation doesn't interrupt this call, because CRIU
+    /// must release the task itself. CRIU can't dump a connection in mid-handshake, so in that case the
+    /// container is briefly resumed and frozen again.
+    async fn freeze(
+        &self,
+        mut remaining: RemainingState,
+        throttle: &Throttle,
+    ) -> Result<CompletedDump, TransferFailure> {
+        let (source, ip) = (self.source, self.request.ip);
+        let mut tries = 0;
+        loop {
+            let settle = if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME };
+            let attempt = FreezeAttempt {
+                ip,
+                settle,
+                wait_for_datagrams: tries < DATAGRAM_WAIT_ATTEMPTS,
+                wait_for_closed_sockets: self.waits_for_closed_sockets(),
+                cancel: self.cancel.clone(),
+            };
+            let dumping =
+                RunningDump::start(source, &self.subject, attempt, remaining, throttle, &self.stream);
+            let dumping = dumping.map_err(failed_while_running)?;
+            let DumpFailure { cause, frozen, retry } = match dumping.wait(source, self.id).await {
+                Ok(dumped) => return Ok(dumped),
+                Err(not_dumped) => not_dumped,
+            };
+            let Some((packets, kept)) = retry else { return Err(TransferFailure::new(cause, frozen)) };
+            tracing::info!(instance = %self.id, tries, "retrying freeze after a transient blocker: {cause:#}");
+            let thawed = thaw::thaw_detached(source, self.id, ip, packets).await;
+            thawed.map_err(|cause| TransferFailure::new(cause, frozen))?;
+            if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
+                return Err(failed_while_running(cause));
+            }
+            tokio::time::sleep(FREEZE_RETRY_DELAY * 2_u32.pow(tries.min(3))).await;
+            self.subject.clear_dumps().map_err(failed_while_running)?;
+            (remaining, tries) = (kept, tries + 1);
+        }
+    }
+
+    /// Sends the state that remains after the dump.
+    async fn send_final_state(&self, dumped: CompletedDump) -> Result<MigrationStats> {
+        let node = &self.source.machine.config.name;
+        let carry = async {
+            failpoint::reach(node, "source-frozen").await?;
+            let stats =
+                stop_and_copy::send_final_state(self.source, &self.subject, &self.stream, dumped).await?;
+            failpoint::reach(node, "source-sent").await?;
+            anyhow::Ok(stats)
+        };
+        tokio::select! {
+            // The stream is dropped with this transfer, which also ends the target's side.
+            carried = carry => carried.context("failed to send the final state"),
+            () = self.cancel.cancelled() => Err(anyhow!("transfer canceled")),
+        }
+    }
+}
+
+/// Selects the dirty page tracking engine, or `None` if the CRIU images contain all memory. The migration
+/// parameters only determine whether memory is sent as pages; the source picks the tracking method itself.
+fn engine(params: MigrationParams) -> Option<TrackingEngine> {
+    use dray_model::migration::TrackingEngine as ModelEngine;
+    match params.engine {
+        ModelEngine::WriteProtect | ModelEngine::SoftDirty => Some(TrackingEngine::detect()),
+        ModelEngine::None => None,
+    }
+}
+
+fn rules(params: MigrationParams) -> PrecopyPolicy {
+    PrecopyPolicy {
+        precopy: params.mode.has_precopy(),
+        single_round: params.mode == MigrationMode::PostCopy,
+        budget: Duration::from_millis(params.downtime_budget_ms),
+        timeout: Duration::from_millis(params.timeout_ms),
+        force: match params.on_timeout {
+            OnTimeout::Cancel => false,
+            OnTimeout::Force | OnTimeout::PostCopy => true,
+        },
+        limit: params.bandwidth_bytes_per_s,
+    }
+}

@@ -1,0 +1,136 @@
+//! The stop-and-copy phase: sends the data that is available only after the CRIU dump, and waits for the
+//! target's acknowledgment.
+
+use super::MigrationSource;
+use super::freeze::CompletedDump;
+use super::stream::MigrationStream;
+use super::task::DumpCandidate;
+use super::trees::{self, SentFiles};
+use crate::failpoint;
+use crate::instance::{InstanceContainer, list_containers};
+use crate::probe::load_health;
+use crate::transfer::{Archive, OutboxItem, SidecarMetadata, TaskMetadata};
+use anyhow::{Context as _, Result};
+use container_checkpoint::criu::image::has_link_remaps;
+use container_checkpoint::dump::DumpPhases;
+use container_checkpoint::files::TreeSender as Tree;
+use container_network::Flow;
+use dray_linux::clock::unix_us;
+use dray_model::ids::InstanceId;
+use dray_model::migration::{MigrationStats, MigrationStep, Side};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+/// Sends the CRIU images and the remaining state, and waits until the target confirms that it has received
+/// everything.
+pub(super) async fn send_final_state(
+    source: &MigrationSource,
+    subject: &DumpCandidate,
+    stream: &MigrationStream,
+    mut dumped: CompletedDump,
+) -> Result<MigrationStats> {
+    let (began_us, started) = (unix_us(), Instant::now());
+    let id = &subject.member.instance;
+    let flows = external_flows(source, id);
+    let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
+        (&mut dumped.trees).await.context("worker thread panicked")??;
+    let memory_bytes = (&mut dumped.memory)
+        .await
+        .context("worker thread panicked")?
+        .context("failed to send the remaining memory")?;
+    source.frozen.record_wait(id, started.elapsed());
+    let flows = flows.await.context("worker thread panicked")??;
+    let sidecars = sidecar_metadata(source, subject)?;
+    let note = TaskMetadata {
+        frozen_us: dumped.frozen_us,
+        health: load_health(&source.machine, id),
+        flows,
+        secondary_containers: sidecars,
+    };
+    let dumps: Vec<_> = subject
+        .all()
+        .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
+        .collect();
+    let (outbox, with_checksums) = (stream.outbox.clone(), subject.spec.checksums);
+    let frozen = source
+        .machine
+        .blocking(move |machine| {
+            let mut writer = outbox.archive(Archive::Metadata.to_string());
+            serde_json::to_writer(&mut writer, &note)?;
+            writer.finish()?;
+            Handle::current().block_on(failpoint::reach(&machine.config.name, "source-sending"))?;
+            let mut is_renamed = false;
+            for (archive, dump) in dumps {
+                trees::send(&outbox, &archive, &mut Tree::open(&dump)?, &[])?;
+                is_renamed |= has_link_remaps(&dump)?;
+            }
+            if is_renamed {
+                // CRIU created links to open but deleted files, so the file trees have changed.
+                drop(volumes.take());
+                trees.send_frozen()?;
+            }
+            let frozen = match volumes {
+                Some(frozen) => frozen,
+                None => trees.finish_volumes()?,
+            };
+            if with_checksums {
+                trees.send_checksums(&frozen)?;
+            }
+            outbox.put(OutboxItem::End)?;
+            Ok(frozen)
+        })
+        .await?;
+    // Keep the volumes frozen until the migration commits or aborts. If it already has, they are thawed here.
+    source.frozen.edit(id, |container| container.volumes = frozen);
+    stream.received().await?;
+    let mut steps = dump_steps(&dumped);
+    steps.push(step("files", files_us, files));
+    steps.push(step("transfer", began_us, started.elapsed()));
+    let bytes = stream.outbox.sent();
+    Ok(MigrationStats {
+        steps,
+        bytes,
+        frozen_bytes: bytes.total().saturating_sub(dumped.sent_before),
+        memory_bytes: memory_bytes + dumped.image_bytes,
+        ..MigrationStats::default()
+    })
+}
+
+/// Collects the health and exit state of the secondary containers for the target.
+fn sidecar_metadata(
+    source: &MigrationSource,
+    subject: &DumpCandidate,
+) -> Result<BTreeMap<String, SidecarMetadata>> {
+    let machine = &source.machine;
+    let note = |member: &InstanceContainer| {
+        (
+            member.name.clone(),
+            SidecarMetadata { health: load_health(machine, member), finished: member.finished(machine) },
+        )
+    };
+    Ok(list_containers(machine, &subject.member.instance)?.iter().skip(1).map(note).collect())
+}
+
+/// Lists the frozen task's external connections in the background, while the remaining state is sent.
+fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
+    let (machine, task) = (source.machine.clone(), source.node.task(id));
+    tokio::task::spawn_blocking(move || Ok(machine.network()?.flows(task?.ip)?))
+}
+
+fn dump_steps(dumped: &CompletedDump) -> Vec<MigrationStep> {
+    let DumpPhases { freeze, dump, snapshot, .. } = dumped.phases;
+    let after =
+        |took: Duration| dumped.frozen_us.saturating_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+    vec![
+        step("freeze", dumped.frozen_us, freeze),
+        step("snapshot", after(freeze), snapshot),
+        step("dump", after(freeze + snapshot), dump.saturating_sub(snapshot)),
+    ]
+}
+
+fn step(name: &str, started_us: u64, took: Duration) -> MigrationStep {
+    let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    MigrationStep { side: Side::Source, name: name.into(), started_us, took_us }
+}

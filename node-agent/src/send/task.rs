@@ -1,0 +1,240 @@
+//! Inspects a task's containers before a migration or checkpoint touches them.
+
+use crate::instance::{
+    InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir, dump_free_bytes,
+    recreate_dir, runtime_id, written_bytes,
+};
+use crate::machine::Machine;
+use anyhow::{Context as _, Result, anyhow, ensure};
+use container_checkpoint::files::TreeSender;
+use container_checkpoint::manifest::stdio_pipes;
+use container_checkpoint::preflight::{
+    Blocker, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
+    have_unix_connection, inspect, inspect_frozen, quick_inspect,
+};
+use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
+use container_runtime::{Adopted, Container, MountBacking, ShimState};
+use dray_model::ids::InstanceId;
+use dray_model::migration::{MigrationParams, TrackingEngine};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+/// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file descriptors and
+/// dirty file-backed pages.
+const PER_PROCESS_IMAGE_BYTES: u64 = 256 << 10;
+
+/// A running container to be dumped, with its CRIU options and inspection report.
+#[derive(Debug, Clone)]
+pub(crate) struct DumpCandidate {
+    pub(crate) container: Container,
+    pub(crate) state: ShimState,
+    pub(crate) spec: DumpSpec,
+    /// Inspection results for the container and its sidecars.
+    pub(crate) report: PreflightReport,
+    pub(super) member: InstanceContainer,
+    /// The task's other containers. Empty unless this is the main container.
+    pub(super) sidecars: Vec<DumpCandidate>,
+}
+
+impl DumpCandidate {
+    /// Inspects an instance without modifying it.
+    pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
+        let members = active_containers(machine, id)?;
+        let mut main = DumpCandidate::inspect_container(machine, &members[0])?;
+        if members.len() == 1 {
+            return Ok(main);
+        }
+        let own = std::mem::take(&mut main.report);
+        main.report.add(&main.member.name, own);
+        for member in &members[1..] {
+            let mut other = DumpCandidate::inspect_container(machine, member)
+                .map_err(|error| member.error_context(error))?;
+            other.spec.shares = Some(if other.pid_namespace()? == main.pid_namespace()? {
+                SharedNamespaces::Processes
+            } else {
+                SharedNamespaces::Network
+            });
+            main.report.add(&member.name, other.report.clone());
+            main.sidecars.push(other);
+        }
+        let open_twice = main.shared_file_blocker()?;
+        main.report.blockers.extend(open_twice);
+        Ok(main)
+    }
+
+    /// Iterates over this container and its sidecars.
+    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &DumpCandidate> {
+        [self].into_iter().chain(&self.sidecars)
+    }
+
+    /// Returns a blocker if two of the task's containers have the same pipe or deleted file open.
+    pub(super) fn shared_file_blocker(&self) -> Result<Option<Blocker>> {
+        if self.sidecars.is_empty() {
+            return Ok(None);
+        }
+        Ok(find_shared_open_file(self.all().map(|one| &one.spec.freezer))?)
+    }
+
+    /// Returns whether a Unix socket connects two of the task's containers.
+    pub(super) fn has_cross_container_socket(&self) -> Result<bool> {
+        Ok(!self.sidecars.is_empty()
+            && have_unix_connection(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
+    }
+
+    /// Makes the dumps include checksums of all memory.
+    pub(super) fn require_checksums(&mut self) {
+        self.spec.checksums = true;
+        self.sidecars.iter_mut().for_each(DumpCandidate::require_checksums);
+    }
+
+    /// Creates an empty dump directory for each container.
+    pub(super) fn clear_dumps(&self) -> Result<()> {
+        self.all().try_for_each(|one| recreate_dir(&one.spec.images))
+    }
+
+    fn pid_namespace(&self) -> Result<u64> {
+        Ok(std::fs::metadata(format!("/proc/{}/ns/pid", self.spec.init))
+            .context("failed to stat the container's PID namespace")?
+            .ino())
+    }
+
+    fn inspect_container(machine: &Machine, id: &InstanceContainer) -> Result<DumpCandidate> {
+        let name = runtime_id(id);
+        let Adopted::Live(container, state) = machine.runtime.adopt(&name)? else {
+            return Err(anyhow!("the container is not running"));
+        };
+        let init = state.init.context("the container has no init process")?.pid;
+        let cgroup = machine.cgroups.instance(&name);
+        let (logs, log_level) = criu_logs(machine, id)?;
+        let spec = DumpSpec {
+            init,
+            freezer: Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?)?,
+            images: dump_dir(machine, id),
+            logs,
+            mounts: state.externals.iter().map(|external| external.path.clone()).collect(),
+            stdio: stdio_pipes(init)?,
+            log_level,
+            shares: None,
+            checksums: false,
+        };
+        let report = inspect(init, &spec.freezer, &spec.mounts)?;
+        Ok(DumpCandidate { container, state: *state, spec, report, member: id.clone(), sidecars: Vec::new() })
+    }
+
+    /// Computes the requirements that a target node must meet to run the task.
+    pub(crate) fn requirements(
+        &self,
+        machine: &Machine,
+        id: &InstanceId,
+        params: MigrationParams,
+    ) -> Result<TaskDemand> {
+        let disk_bytes = disk_bytes(machine, id)?;
+        let needs = TargetRequirements::of(
+            &self.report,
+            &self.spec.mounts,
+            disk_bytes,
+            &machine.about.capabilities.criu,
+        );
+        let memory_bytes =
+            self.all().map(DumpCandidate::tmpfs_bytes).fold(needs.memory_bytes, u64::saturating_add);
+        let needs = TargetRequirements {
+            memory_bytes,
+            checkpoint_bytes: checkpoint_bytes(&self.report, params.engine),
+            first_id: machine.config.first_id,
+            ..needs
+        };
+        let written_bytes = self.all().map(|one| written_bytes(machine, &one.member)).max().unwrap_or(0);
+        Ok(TaskDemand { needs, written_bytes })
+    }
+
+    /// Returns the memory used by files in the container's tmpfs mounts. Unreadable mounts are skipped here
+    /// and fail the migration later.
+    fn tmpfs_bytes(&self) -> u64 {
+        let root = PathBuf::from(format!("/proc/{}/root", self.spec.init));
+        let mounts = self.state.externals.iter().filter(|external| external.backing == MountBacking::Tmpfs);
+        let pending =
+            mounts.filter_map(|tmpfs| TreeSender::open_tmpfs(&root, &tmpfs.path).ok()?.pending().ok());
+        pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
+    }
+
+    /// Fails, listing every blocker, if the task can't be migrated.
+    pub(super) fn check(&self, machine: &Machine, params: MigrationParams) -> Result<()> {
+        ensure_no_blockers(&self.blockers(machine, params)?)
+    }
+
+    /// Returns whether a quick inspection finds no blocker that appeared during pre-copy.
+    pub(super) fn seems_migratable(&self) -> bool {
+        self.all().all(|DumpCandidate { spec, .. }| {
+            quick_inspect(spec.init, &spec.freezer, &spec.mounts)
+                .is_ok_and(|report| report.blockers.is_empty())
+        })
+    }
+
+    /// Fails if a blocker appeared during pre-copy and persists.
+    pub(super) fn check_again(&self) -> Result<()> {
+        self.check_each(|spec| Ok(confirm_blockers(spec.init, &spec.freezer, &spec.mounts)?.blockers))
+    }
+
+    /// Fails if the containers were frozen in a transient state that must not be dumped.
+    pub(super) fn check_frozen(&self) -> Result<()> {
+        self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
+    }
+
+    fn check_each(&self, find_blockers: impl Fn(&DumpSpec) -> Result<Vec<Blocker>>) -> Result<()> {
+        self.all().try_for_each(|one| {
+            find_blockers(&one.spec)
+                .and_then(|blockers| ensure_no_blockers(&blockers))
+                .map_err(|error| one.member.error_context(error))
+        })
+    }
+
+    /// Returns all source-side blockers that prevent migrating the task.
+    pub(crate) fn blockers(&self, machine: &Machine, params: MigrationParams) -> Result<Vec<Blocker>> {
+        let (needed, available) = (checkpoint_bytes(&self.report, params.engine), dump_free_bytes(machine)?);
+        let no_space = (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
+        Ok(self.report.blockers.iter().cloned().chain(no_space).collect())
+    }
+}
+
+/// Returns an error that lists all blockers, if there are any.
+fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
+    let blockers: Vec<_> = blockers.iter().map(ToString::to_string).collect();
+    ensure!(blockers.is_empty(), "task cannot be migrated: {}", blockers.join("; "));
+    Ok(())
+}
+
+/// Estimates the size of a task's CRIU images: the memory that is not sent as pages, plus a per-process
+/// overhead.
+fn checkpoint_bytes(report: &PreflightReport, engine: TrackingEngine) -> u64 {
+    let memory = match engine {
+        TrackingEngine::WriteProtect | TrackingEngine::SoftDirty => report.huge_bytes,
+        TrackingEngine::None => report.resident_bytes,
+    };
+    memory + report.ghost_bytes + PER_PROCESS_IMAGE_BYTES * report.processes as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_size_excludes_precopied_memory() {
+        let report = PreflightReport {
+            blockers: Vec::new(),
+            processes: 2,
+            resident_bytes: 1 << 30,
+            shared_bytes: 5,
+            huge_bytes: 70,
+            ghost_bytes: 300,
+            ..PreflightReport::default()
+        };
+        assert_eq!(
+            checkpoint_bytes(&report, TrackingEngine::WriteProtect),
+            370 + 2 * PER_PROCESS_IMAGE_BYTES
+        );
+        assert_eq!(
+            checkpoint_bytes(&report, TrackingEngine::None),
+            (1 << 30) + 300 + 2 * PER_PROCESS_IMAGE_BYTES
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! Takes a checkpoint by running the source side of a migration with a local file as the destination.
+
+use super::migration::{
+    OutgoingTransfer, TransferFailure, TransferRequest, failed_while_running, preflight, unthrottle,
+};
+use super::stream::{CheckpointMessages, MigrationStream};
+use super::task::DumpCandidate;
+use super::{MigrationSource, thaw};
+use crate::checkpoint::{
+    CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter, describe,
+    ensure_chain, refresh,
+};
+use crate::failpoint;
+use agent_core::InstanceEvent;
+use anyhow::{Context as _, Result, anyhow, bail};
+use dray_linux::clock::unix_us;
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
+use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
+use dray_model::ids::InstanceId;
+use dray_model::migration::{MigrationParams, MigrationStats};
+use dray_proto::v1::migrate_request::Message;
+use dray_proto::v1::{MigrateResponse, MigrateStored, migrate_response};
+use futures::StreamExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+type ResponseSender = mpsc::Sender<Result<MigrateResponse, Status>>;
+
+/// Takes a checkpoint and resumes the container. The container stays frozen if it is to be stopped
+/// afterwards, or if thawing fails.
+pub(crate) async fn take_checkpoint(
+    source: &MigrationSource,
+    id: &InstanceId,
+    assigned: &CheckpointAssignment,
+    cancel: &CancellationToken,
+) -> InstanceEvent {
+    let draft = source.checkpoints.store.temp_file();
+    let taking = CheckpointJob { source, id, assigned, cancel, path: draft.path(), began: Instant::now() };
+    match taking.run().await {
+        Ok(event) => event,
+        Err(TransferFailure { cause, frozen, .. }) => {
+            tracing::warn!(instance = %id, checkpoint = %assigned.checkpoint, frozen, "failed to take checkpoint: {cause:#}");
+            if !frozen {
+                unthrottle(source, id).await;
+            }
+            InstanceEvent::CaptureFailed { message: format!("{cause:#}"), frozen }
+        }
+    }
+}
+
+struct CheckpointJob<'a> {
+    source: &'a MigrationSource,
+    id: &'a InstanceId,
+    assigned: &'a CheckpointAssignment,
+    cancel: &'a CancellationToken,
+    path: &'a Path,
+    began: Instant,
+}
+
+impl CheckpointJob<'_> {
+    async fn run(&self) -> Result<InstanceEvent, TransferFailure> {
+        let CheckpointAction::Take { leave_running, params, deadline_ms, .. } = self.assigned.action else {
+            return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
+        };
+        let subject = preflight(self.source, self.id, params).await.map_err(failed_while_running)?;
+        let writer = self.open(&subject, params).await.map_err(failed_while_running)?;
+        let (stream, messages, answer) = MigrationStream::local(self.cancel);
+        let writing = tokio::task::spawn_blocking(move || write(writer, messages, &answer));
+        let request = TransferRequest {
+            params,
+            ip: self.assigned.subject.ip,
+            deadline_ms: Some(deadline_ms),
+            to: self.source.machine.config.name.clone(),
+            migration: None,
+        };
+        let sending = OutgoingTransfer {
+            source: self.source,
+            id: self.id,
+            request,
+            cancel: self.cancel,
+            subject,
+            stream,
+        };
+        let mut sent = sending.run().await;
+        if let Err(TransferFailure { cause, .. }) = &mut sent
+            && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
+        {
+            *cause = anyhow!("{reason}");
+        }
+        let stats = sent?;
+        let left = |cause: anyhow::Error, frozen| TransferFailure::new(cause, frozen);
+        if leave_running {
+            thaw::try_thaw(self.source, self.id).await.map_err(|cause| left(cause, true))?;
+        }
+        let freeze_us = frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
+        let written = async { writing.await.context("worker thread panicked")? };
+        let writer = written.await.map_err(|cause| left(cause, !leave_running))?;
+        let finished = self.finish(writer, &stats, freeze_us).await;
+        let (file, stats) = finished.map_err(|cause| left(cause, !leave_running))?;
+        Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
+    }
+
+    /// Creates the checkpoint file and writes its header.
+    async fn open(&self, subject: &DumpCandidate, params: MigrationParams) -> Result<CheckpointWriter> {
+        let base = match &self.assigned.subject.base {
+            Some(base) => ensure_chain(&self.source.checkpoints, base)
+                .await
+                .with_context(|| format!("failed to load base checkpoint {base}"))?,
+            None => Vec::new(),
+        };
+        let base_digest = self.assigned.subject.base.as_ref();
+        let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
+        let header = CheckpointHeader {
+            name: self.assigned.checkpoint.clone(),
+            subject: self.assigned.subject.clone(),
+            first_id: self.source.machine.root_id(self.assigned.subject.ip)?,
+            base_digest,
+            needs: serde_json::to_value(subject.requirements(&self.source.machine, self.id, params)?)?,
+            capabilities: self.source.machine.about.capabilities.clone(),
+            written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
+        };
+        let path = self.path.to_owned();
+        self.source.machine.blocking(move |_| create_writer(&path, &header, &base)).await
+    }
+
+    /// Completes the checkpoint file, syncs it to disk and renames it to its final name.
+    async fn finish(
+        &self,
+        writer: CheckpointWriter,
+        stats: &MigrationStats,
+        freeze_us: u64,
+    ) -> Result<(CheckpointFile, CheckpointStats)> {
+        let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let at_ms = frozen_us(stats).unwrap_or_default() / 1000;
+        let stats = CheckpointStats {
+            memory_bytes: stats.memory_bytes,
+            content_bytes: writer.content_bytes(),
+            freeze_us,
+            took_us,
+        };
+        let (path, name) = (self.path.to_owned(), self.assigned.checkpoint.clone());
+        failpoint::reach(&self.source.machine.config.name, "checkpoint-written").await?;
+        let finish = move |store: &CheckpointStore| {
+            writer.finish(&CheckpointTrailer { at_ms, stats: stats })?;
+            let file = describe(&path, at_ms)?;
+            store.commit(&path, &name, &file)?;
+            Ok(file)
+        };
+        let file = self.source.checkpoints.blocking(finish).await?;
+        refresh(&self.source.checkpoints).await;
+        Ok((file, stats))
+    }
+}
+
+fn create_writer(path: &Path, header: &CheckpointHeader, base: &[PathBuf]) -> Result<CheckpointWriter> {
+    let mut base = if base.is_empty() { None } else { Some(CheckpointChain::open(base)?) };
+    CheckpointWriter::create(path, header, base.as_mut())
+}
+
+/// Returns when the container was frozen, in Unix µs.
+fn frozen_us(stats: &MigrationStats) -> Option<u64> {
+    stats.steps.iter().find(|step| step.name == "freeze").map(|step| step.started_us)
+}
+
+/// Writes all messages to the checkpoint file and acknowledges them as a target would. Errors are also sent
+/// to the sending side.
+fn write(
+    mut writer: CheckpointWriter,
+    mut messages: CheckpointMessages,
+    answer: &ResponseSender,
+) -> Result<CheckpointWriter> {
+    let runtime = Handle::current();
+    let done = write_all(&mut writer, &mut messages, &|response| {
+        // The send fails only if the sending side has already aborted.
+        let _ = runtime.block_on(answer.send(Ok(MigrateResponse { message: Some(response) })));
+    });
+    if let Err(error) = &done {
+        let _ = runtime.block_on(answer.send(Err(Status::aborted(format!("{error:#}")))));
+    }
+    done.map(|()| writer)
+}
+
+fn write_all(
+    writer: &mut CheckpointWriter,
+    messages: &mut CheckpointMessages,
+    respond: &dyn Fn(migrate_response::Message),
+) -> Result<()> {
+    let runtime = Handle::current();
+    loop {
+        let request = runtime.block_on(messages.next()).context("checkpoint canceled")?;
+        let message = request.message.clone();
+        if let Some(Message::Failure(failure)) = message {
+            bail!(failure);
+        }
+        writer.put(request)?;
+        match message {
+            Some(Message::Round(round)) => {
+                writer.sync()?;
+                let stored = MigrateStored { round: round.number, position: writer.content_bytes() };
+                respond(migrate_response::Message::Stored(stored));
+            }
+            Some(Message::Freezing(_)) => respond(migrate_response::Message::Ready(true)),
+            Some(Message::End(_)) => {
+                respond(migrate_response::Message::Received(true));
+                return Ok(());
+            }
+            Some(_) | None => {}
+        }
+    }
+}

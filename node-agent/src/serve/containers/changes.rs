@@ -1,0 +1,103 @@
+//! Lists the changes in a container's writable layer (`diff`), and creates an image from them (`commit`).
+//!
+//! A committed image inherits nothing from the task's manifest, so no environment variable, secret or not,
+//! ends up in it.
+
+use crate::images;
+use crate::machine::Machine;
+use crate::serve::selected::SelectedContainer;
+use crate::serve::{AgentService, internal_error};
+use anyhow::{Context as _, Result};
+use container_archive::{ChangeKind, WritableLayer};
+use container_image::{CommitOptions, ImageReference, ImportedImage};
+use dray_linux::clock::unix_ms;
+use dray_proto::v1::file_change::Kind;
+use dray_proto::v1::{CommitRequest, ContainerRef, FileChange, Image};
+use std::fs::File;
+use std::io::{BufWriter, Seek};
+use std::time::SystemTime;
+use tonic::Status;
+
+pub(super) async fn diff(agent: &AgentService, wanted: &ContainerRef) -> Result<Vec<FileChange>, Status> {
+    let changes =
+        read(agent, &SelectedContainer::find(agent, wanted)?, |_, written| Ok(written.changes()?)).await?;
+    let changes = changes.into_iter().map(|(path, change)| {
+        let kind = match change {
+            ChangeKind::Added => Kind::Added,
+            ChangeKind::Changed => Kind::Changed,
+            ChangeKind::Deleted => Kind::Deleted,
+        };
+        FileChange { kind: kind.into(), path: path.to_string_lossy().into_owned() }
+    });
+    Ok(changes.collect())
+}
+
+pub(super) async fn commit(agent: &AgentService, request: CommitRequest) -> Result<Image, Status> {
+    let chosen = SelectedContainer::find(agent, &request.container.unwrap_or_default())?;
+    let commit = CommitOptions {
+        reference: new_name(&request.reference)?,
+        created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+        created_by: format!("clusterctl commit {}", chosen.task.task),
+        comment: request.message,
+    };
+    let layer = read(agent, &chosen, pack).await?;
+    let expected = agent.images.clone();
+    let made = agent.machine.blocking(move |machine| {
+        let base = machine
+            .images
+            .image(&chosen.task.image.context("image not found in the cluster")?.digest.parse()?)?;
+        let made = machine.images.commit(&base, layer, &commit)?;
+        expected.pending_imports.insert(made.reference.pinned(&made.image.manifest).to_string());
+        Ok(made)
+    });
+    let ImportedImage { reference, image } = made.await.map_err(|error| internal_error(&error))?;
+    images::refresh(&agent.images).await;
+    Ok(Image {
+        reference: reference.to_string(),
+        digest: image.manifest.to_string(),
+        size_bytes: image.size_bytes(),
+        nodes: vec![agent.machine.config.name.to_string()],
+        imported_ms: unix_ms(),
+    })
+}
+
+fn new_name(text: &str) -> Result<ImageReference, Status> {
+    let name: ImageReference = text
+        .parse()
+        .map_err(|error| Status::invalid_argument(format!("invalid image name {text:?}: {error}")))?;
+    match name.digest() {
+        None => Ok(name),
+        Some(_) => Err(Status::invalid_argument(format!(
+            "image name {text} must not contain a digest; use NAME:TAG"
+        ))),
+    }
+}
+
+/// Reads a container's writable layer. Fails if the container exited or migrated meanwhile, because files
+/// could be missing.
+async fn read<T: Send + 'static>(
+    agent: &AgentService,
+    chosen: &SelectedContainer,
+    read: fn(&Machine, &WritableLayer) -> Result<T>,
+) -> Result<T, Status> {
+    let (before, name) = (chosen.started(agent).await?, chosen.name.clone());
+    let result =
+        agent.machine.blocking(move |machine| read(machine, &machine.runtime.writable_layer(&name)?)).await;
+    let is_same =
+        chosen.started(agent).await.is_ok_and(|now| (now.shim, now.phase) == (before.shim, before.phase));
+    if !is_same || chosen.has_left(&agent.node.assignment()) {
+        return Err(
+            chosen.precondition_error("exited or migrated while its files were being read; try again")
+        );
+    }
+    result.map_err(|error| internal_error(&error))
+}
+
+/// Packs the writable layer into an unnamed temporary file, so that a crash leaves nothing behind.
+fn pack(machine: &Machine, written: &WritableLayer) -> Result<File> {
+    let mut layer = tempfile::tempfile_in(&machine.config.data_dir)
+        .context("failed to create a temporary file for the layer")?;
+    written.pack(BufWriter::new(&layer)).context("failed to pack the container's files")?;
+    layer.rewind()?;
+    Ok(layer)
+}

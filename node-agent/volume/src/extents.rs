@@ -1,0 +1,136 @@
+//! Splits the blocks that a round has to send into data extents and holes.
+
+use std::fs::File;
+use std::ops::Range;
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+
+use crate::blocks::{BLOCK_BYTES, BlockSet};
+use crate::stream::DATA_BYTES_MAX;
+
+/// A run of consecutive blocks that either all have data or are all holes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// Blocks with data. The range never crosses a multiple of the maximum record size, so checksums don't
+    /// depend on where the data starts.
+    Data(Range<u64>),
+    /// Blocks without data, of any length.
+    Hole(Range<u64>),
+}
+
+impl Extent {
+    pub(crate) fn range(&self) -> Range<u64> {
+        match self {
+            Self::Data(range) | Self::Hole(range) => range.clone(),
+        }
+    }
+
+    pub(crate) fn data_bytes(&self) -> u64 {
+        match self {
+            Self::Data(range) => range.end - range.start,
+            Self::Hole(_) => 0,
+        }
+    }
+}
+
+/// Iterates over the extents of an image, from start to end.
+///
+/// The image may be written to concurrently. An extent may then be stale, but write tracking reports its
+/// blocks again.
+#[derive(Debug)]
+pub(crate) struct Extents<'a> {
+    image: &'a File,
+    size_bytes: u64,
+    /// Offset up to which extents have been returned.
+    offset: u64,
+    /// The last data region found. Cached because `SEEK_HOLE` is slow in a fragmented file.
+    content: Range<u64>,
+}
+
+impl<'a> Extents<'a> {
+    pub(crate) fn new(image: &'a File, size_bytes: u64) -> Self {
+        Self { image, size_bytes, offset: 0, content: 0..0 }
+    }
+
+    /// Returns the next extent among `blocks`.
+    pub(crate) fn next(&mut self, blocks: &BlockSet) -> rustix::io::Result<Option<Extent>> {
+        let Some(run) = blocks.next_run(self.offset).filter(|run| run.start < self.size_bytes) else {
+            return Ok(None);
+        };
+        let run = run.start..run.end.min(self.size_bytes);
+        if run.start >= self.content.end {
+            self.content = self.find_content(run.start)?;
+        }
+        let piece = first_extent(run, &self.content);
+        self.offset = piece.range().end;
+        Ok(Some(piece))
+    }
+
+    /// Returns the first data region at or after `from`, or an empty range at the end of the image if there
+    /// is none.
+    fn find_content(&self, from: u64) -> rustix::io::Result<Range<u64>> {
+        let start = match seek(self.image, SeekFrom::Data(from)) {
+            Err(Errno::NXIO) => return Ok(self.size_bytes..self.size_bytes),
+            result => result?,
+        };
+        let end = match seek(self.image, SeekFrom::Hole(start)) {
+            // The data was just punched out.
+            Err(Errno::NXIO) => self.size_bytes,
+            result => result?,
+        };
+        // The underlying file system may have smaller blocks than the volume.
+        Ok(start / BLOCK_BYTES * BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES))
+    }
+}
+
+/// Returns the first extent of `run`, which stops where data starts or ends. `content` must not end before
+/// `run` starts.
+fn first_extent(run: Range<u64>, content: &Range<u64>) -> Extent {
+    if run.start < content.start {
+        Extent::Hole(run.start..run.end.min(content.start))
+    } else {
+        let boundary = (run.start / DATA_BYTES_MAX + 1) * DATA_BYTES_MAX;
+        Extent::Data(run.start..run.end.min(content.end).min(boundary))
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::single_range_in_vec_init, reason = "these are lists of ranges")]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn splits_data_and_holes() {
+        const MIB: u64 = 1 << 20;
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(16 * MIB).unwrap();
+        for offset in [MIB, 4 * MIB, 5 * MIB] {
+            file.write_all_at(&[1; 1 << 20], offset).unwrap();
+        }
+        let pieces = |ranges: &[Range<u64>]| {
+            let mut blocks = BlockSet::default();
+            ranges.iter().for_each(|range| blocks.insert(range.clone()));
+            let mut pieces = Extents::new(&file, 16 * MIB);
+            std::iter::from_fn(|| pieces.next(&blocks).unwrap()).collect::<Vec<_>>()
+        };
+        use Extent::{Data, Hole};
+        for (ranges, expected) in [
+            (vec![], vec![]),
+            (vec![0..4096, 8192..12288], vec![Hole(0..4096), Hole(8192..12288)]),
+            (vec![MIB - 4096..MIB + 4096], vec![Hole(MIB - 4096..MIB), Data(MIB..MIB + 4096)]),
+            (
+                vec![5 * MIB - 4096..5 * MIB + 4096],
+                vec![Data(5 * MIB - 4096..5 * MIB), Data(5 * MIB..5 * MIB + 4096)],
+            ),
+            (
+                vec![4 * MIB..32 * MIB],
+                vec![Data(4 * MIB..5 * MIB), Data(5 * MIB..6 * MIB), Hole(6 * MIB..16 * MIB)],
+            ),
+        ] {
+            assert_eq!(pieces(&ranges), expected, "{ranges:?}");
+        }
+    }
+}

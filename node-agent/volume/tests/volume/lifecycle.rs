@@ -1,0 +1,223 @@
+//! Tests for creating, mounting, freezing, growing and unmounting volumes.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+use container_volume::{self as volume, BlockSender, CreateError, GrowError, MountError, SendError};
+
+use crate::test_dir::{TestDir, devices, fsck_errors, grow, wait_until_detached};
+use crate::writer::Writer;
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn new_volume_is_empty_and_sparse() {
+    let place = TestDir::new();
+    fs::write(place.path("image.new"), "of an attempt that was interrupted").unwrap();
+    let (image, dir) = place.volume(10 << 30);
+    assert!(!place.path("image.new").exists());
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o7777, 0o777);
+    let usage = volume::usage(&image, &dir).unwrap();
+    assert!(usage.size_bytes > 9 << 30 && usage.free_bytes > 9 << 30, "{usage:?}");
+    assert!(usage.used_bytes < MIB && usage.disk_bytes < 10 * MIB, "{usage:?}");
+    assert!(matches!(volume::create(&image, 10 << 30), Err(CreateError::Exists { .. })));
+    assert!(matches!(volume::create(&place.path("other"), MIB), Err(CreateError::TooSmall { .. })));
+}
+
+#[test]
+fn all_sizes_pass_fsck() {
+    let place = TestDir::new();
+    for size_bytes in [volume::SIZE_BYTES_MIN, 100_000_000, 300 * MIB, 3 << 30, 1 << 40] {
+        let image = place.path(&size_bytes.to_string());
+        volume::create(&image, size_bytes).unwrap();
+        assert_eq!(image.metadata().unwrap().len(), size_bytes.next_multiple_of(4096));
+        assert_eq!(fsck_errors(&image), None, "{size_bytes} bytes");
+    }
+}
+
+#[test]
+fn mounts_share_one_loop_device() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(32 * MIB);
+    volume::mount(&image, &dir).unwrap();
+    let other = place.dir("other");
+    volume::mount(&image, &other).unwrap();
+    assert_eq!(dir.metadata().unwrap().dev(), other.metadata().unwrap().dev());
+    assert_eq!(devices(&image).len(), 1);
+    volume::unmount(&other).unwrap();
+    volume::unmount(&other).unwrap();
+    assert_eq!(devices(&image).len(), 1);
+    volume::unmount(&dir).unwrap();
+    volume::unmount(&place.path("missing")).unwrap();
+    wait_until_detached(&image);
+}
+
+#[test]
+fn invalid_image_fails_to_mount() {
+    let place = TestDir::new();
+    let (image, dir) = (place.path("image"), place.dir("volume"));
+    File::create(&image).unwrap().set_len(32 * MIB).unwrap();
+    assert!(matches!(volume::mount(&image, &dir), Err(MountError::Corrupt { .. })));
+    wait_until_detached(&image);
+    assert!(volume::mount(&place.path("missing"), &dir).is_err());
+}
+
+#[test]
+fn concurrent_mounts_succeed() {
+    let place = TestDir::new();
+    std::thread::scope(|scope| {
+        for number in 0..8 {
+            let (image, dir) = (place.path(&format!("image-{number}")), place.dir(&number.to_string()));
+            scope.spawn(move || {
+                volume::create(&image, 32 * MIB).unwrap();
+                volume::mount(&image, &dir).unwrap();
+                assert_eq!(devices(&image).len(), 1);
+            });
+        }
+    });
+}
+
+#[test]
+fn freeze_rejects_non_volumes() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(32 * MIB);
+    let plain = place.dir("plain");
+    for other in [&plain, &dir.join("missing")] {
+        assert!(volume::freeze(other).is_err());
+    }
+    fs::create_dir(dir.join("inner")).unwrap();
+    assert!(matches!(volume::freeze(&dir.join("inner")), Err(MountError::NotMounted { .. })));
+    assert!(matches!(
+        BlockSender::open(&image, &plain),
+        Err(SendError::Mount(MountError::NotMounted { .. }))
+    ));
+    let frozen = volume::freeze(&dir).unwrap();
+    let again = volume::freeze(&dir).unwrap();
+    drop((frozen, again));
+    volume::thaw(&dir).unwrap();
+    fs::write(dir.join("file"), "written after the thaw").unwrap();
+}
+
+#[test]
+fn frozen_volume_can_be_unmounted() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(32 * MIB);
+    let frozen = volume::freeze(&dir).unwrap();
+    volume::unmount(&dir).unwrap();
+    drop(frozen);
+    wait_until_detached(&image);
+    assert_eq!(fsck_errors(&image), None);
+}
+
+#[test]
+fn unmount_flushes_despite_other_mount() {
+    const CONTENT: &[u8] = b"the task's last write";
+    let place = TestDir::new();
+    let ((image, dir), other) = (place.volume(32 * MIB), place.dir("other"));
+    volume::mount(&image, &other).unwrap();
+    fs::write(dir.join("file"), CONTENT).unwrap();
+    volume::unmount(&dir).unwrap();
+    let on_disk = fs::read(&image).unwrap();
+    volume::unmount(&other).unwrap();
+    assert!(on_disk.chunks(1024).any(|block| block.starts_with(CONTENT)));
+}
+
+#[test]
+fn busy_volume_fails_to_unmount() {
+    let place = TestDir::new();
+    let (_, dir) = place.volume(32 * MIB);
+    let file = File::create(dir.join("file")).unwrap();
+    assert!(matches!(volume::unmount(&dir), Err(MountError::Busy { .. })));
+    drop(file);
+    volume::unmount(&dir).unwrap();
+}
+
+#[test]
+fn grows_offline() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(32 * MIB);
+    fs::write(dir.join("file"), "content").unwrap();
+    volume::unmount(&dir).unwrap();
+    wait_until_detached(&image);
+    volume::grow_unmounted(&image, 64 * MIB).unwrap();
+    assert_eq!(fsck_errors(&image), None);
+    volume::mount(&image, &dir).unwrap();
+    assert!(volume::usage(&image, &dir).unwrap().size_bytes > 48 * MIB);
+    let names: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(names, ["file"]);
+    volume::unmount(&dir).unwrap();
+}
+
+#[test]
+fn grows_online() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(32 * MIB);
+    let writer = Writer::start("everything", &dir);
+    for size_bytes in [64 * MIB, 3 << 30, 3 << 30] {
+        let has_grown = grow(&image, size_bytes);
+        assert!(!has_grown || volume::usage(&image, &dir).unwrap().size_bytes > size_bytes * 3 / 4);
+    }
+    assert!(matches!(volume::grow(&image, 16 * MIB), Err(GrowError::Shrink { .. })));
+    drop(writer);
+    volume::unmount(&dir).unwrap();
+    assert_eq!(fsck_errors(&image), None);
+    grow(&image, 4 << 30);
+    assert_eq!(fsck_errors(&image), None);
+    wait_until_detached(&image);
+}
+
+#[test]
+fn thick_allocation_is_all_or_nothing() {
+    use container_volume::Provisioning::Thick;
+    let image = tempfile::NamedTempFile::new().unwrap();
+    let allocate = |reserve_bytes| {
+        let is_done = Thick { reserve_bytes }.allocate(image.path(), MIB).is_ok();
+        (is_done, rustix::fs::stat(image.path()).unwrap().st_blocks > 0)
+    };
+    assert_eq!([u64::MAX, 0, u64::MAX].map(allocate), [(false, false), (true, true), (true, true)]);
+}
+
+/// A backup and a replica may take their snapshots at the same time.
+#[test]
+fn stays_frozen_until_last_guard_drops() {
+    let place = TestDir::new();
+    let (_, dir) = place.volume(32 * MIB);
+    let is_frozen = || {
+        // Freezing fails if the volume is frozen already.
+        let fsfreeze =
+            |flag| std::process::Command::new("fsfreeze").arg(flag).arg(&dir).output().unwrap().status;
+        !(fsfreeze("-f").success() && fsfreeze("-u").success())
+    };
+    let (one, other) = (volume::freeze(&dir).unwrap(), volume::freeze(&dir).unwrap());
+    drop(one);
+    assert!(is_frozen() && other.is_still_frozen());
+    volume::thaw(&dir).unwrap();
+    assert!(!is_frozen() && !other.is_still_frozen());
+    let later = volume::freeze(&dir).unwrap();
+    drop(other);
+    assert!(is_frozen() && later.is_still_frozen());
+    drop(later);
+    assert!(!is_frozen());
+}
+
+#[test]
+fn grows_without_free_inodes() {
+    let place = TestDir::new();
+    let (image, dir) = place.volume(16 * MIB);
+    let files = (0..).take_while(|number| fs::write(dir.join(format!("{number}")), "").is_ok()).count();
+    let full = volume::usage(&image, &dir).unwrap();
+    assert!(full.free_inodes == 0 && full.used_inodes >= files as u64, "{full:?}");
+    volume::unmount(&dir).unwrap();
+    wait_until_detached(&image);
+    let at_rest = volume::usage_at_rest(&image).unwrap();
+    assert_eq!(
+        (at_rest.used_inodes, at_rest.free_inodes, at_rest.used_bytes),
+        (full.used_inodes, 0, full.used_bytes)
+    );
+
+    volume::grow_unmounted(&image, 256 * MIB).unwrap();
+    volume::mount(&image, &dir).unwrap();
+    fs::write(dir.join("one more"), "").unwrap();
+    assert!(volume::usage(&image, &dir).unwrap().size_bytes > 200 * MIB);
+}

@@ -1,0 +1,93 @@
+//! A temporary directory for test volumes, which is unmounted and removed even if the test fails.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use container_volume::{self as volume, GrowError};
+use tempfile::TempDir;
+
+pub(crate) struct TestDir(TempDir);
+
+impl TestDir {
+    pub(crate) fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// Creates a subdirectory to use as a mount point.
+    pub(crate) fn dir(&self, name: &str) -> PathBuf {
+        let dir = self.path(name);
+        fs::create_dir(&dir).unwrap();
+        dir
+    }
+
+    /// Creates and mounts a volume. Returns its image path and mount point.
+    pub(crate) fn volume(&self, size_bytes: u64) -> (PathBuf, PathBuf) {
+        let (image, dir) = (self.path("image"), self.dir("volume"));
+        volume::create(&image, size_bytes).unwrap();
+        volume::mount(&image, &dir).unwrap();
+        (image, dir)
+    }
+}
+
+impl Drop for TestDir {
+    fn drop(&mut self) {
+        for entry in fs::read_dir(self.0.path()).unwrap() {
+            let path = entry.unwrap().path();
+            let result = if path.is_dir() { volume::unmount(&path) } else { Ok(()) };
+            assert!(result.is_ok() || thread::panicking(), "{result:?}");
+        }
+    }
+}
+
+/// Runs e2fsck on an unmounted image, and returns its output if it finds errors.
+pub(crate) fn fsck_errors(image: &Path) -> Option<String> {
+    wait_until_detached(image);
+    let output = Command::new("e2fsck").arg("-fn").arg(image).output().unwrap();
+    (!output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Polls until a condition holds. Panics after 60 seconds.
+pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting until {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Waits until no loop device is backed by `image`. A device can linger while another test scans all devices
+/// or spawns a process.
+pub(crate) fn wait_until_detached(image: &Path) {
+    wait_until("the image is detached", || devices(image).is_empty());
+}
+
+/// Lists the loop devices backed by `image`.
+pub(crate) fn devices(image: &Path) -> Vec<PathBuf> {
+    let devices = fs::read_dir("/sys/block").unwrap().map(|entry| entry.unwrap().path());
+    let has_image = |device: &PathBuf| {
+        fs::read_to_string(device.join("loop/backing_file")).is_ok_and(|file| Path::new(file.trim()) == image)
+    };
+    devices.filter(has_image).collect()
+}
+
+/// Grows a volume. Returns `false` if that fails because the process lacks `CAP_SYS_RESOURCE` (capability
+/// 24).
+pub(crate) fn grow(image: &Path, size_bytes: u64) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let mine = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap().trim();
+    let allowed = u64::from_str_radix(mine, 16).unwrap() >> 24 & 1 == 1;
+    match volume::grow(image, size_bytes) {
+        Err(GrowError::Refused { .. }) if !allowed => false,
+        result => {
+            result.unwrap();
+            true
+        }
+    }
+}

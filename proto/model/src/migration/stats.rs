@@ -1,0 +1,151 @@
+//! Live progress and final statistics of a migration.
+
+use super::Side;
+use serde::{Deserialize, Serialize};
+
+/// Statistics of a migration. The source's and the target's agent each report a part.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationStats {
+    /// The timed steps of both sides, in order.
+    pub steps: Vec<MigrationStep>,
+    pub rounds: Vec<PreCopyRound>,
+    /// Bytes sent from source to target.
+    pub bytes: TransferBytes,
+    /// How much of `bytes` was sent while the task was frozen.
+    pub frozen_bytes: u64,
+    /// The task's memory when it was frozen, in bytes.
+    pub memory_bytes: u64,
+    /// Freeze time: from the freeze on the source to the resume on the target, in µs.
+    pub freeze_us: u64,
+    /// Peak CPU throttling applied to the task to make pre-copy converge, in percent.
+    pub throttle_percent: u32,
+}
+
+/// Bytes sent from source to target, by kind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferBytes {
+    /// Memory pages that Dray copies itself, outside of the CRIU images.
+    pub memory: u64,
+    /// Files of the container and its tmpfs mounts.
+    pub files: u64,
+    /// The CRIU images.
+    pub checkpoint: u64,
+}
+
+impl TransferBytes {
+    /// Total bytes of all kinds.
+    pub fn total(self) -> u64 {
+        self.memory.saturating_add(self.files).saturating_add(self.checkpoint)
+    }
+
+    /// The field-wise maximum of two byte counts.
+    #[must_use]
+    pub fn max(self, other: TransferBytes) -> TransferBytes {
+        TransferBytes {
+            memory: self.memory.max(other.memory),
+            files: self.files.max(other.files),
+            checkpoint: self.checkpoint.max(other.checkpoint),
+        }
+    }
+}
+
+/// One timed step of a migration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationStep {
+    /// The side that performed the step.
+    pub side: Side,
+    pub name: String,
+    /// When the step started, in Unix µs on the node's clock.
+    pub started_us: u64,
+    /// Duration of the step, in µs.
+    pub took_us: u64,
+}
+
+/// Statistics of one pre-copy round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreCopyRound {
+    /// The round's number, starting at 1.
+    pub number: u32,
+    pub sent_bytes: u64,
+    /// Bytes that the task had dirtied again by the end of the round.
+    pub dirty_bytes: u64,
+    /// Duration of the round, in µs.
+    pub took_us: u64,
+}
+
+/// The live progress of a migration's data transfer. It is not written to the Raft log: the source reports it
+/// to the leader, which keeps the latest value in memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferStatus {
+    /// The current pre-copy round, starting at 1.
+    pub round: u32,
+    /// Bytes sent so far.
+    pub sent: TransferBytes,
+    /// Bytes known to be left to send.
+    pub remaining_bytes: u64,
+    /// The rate at which the task dirties its memory and files.
+    pub dirty_bytes_per_s: u64,
+    /// The measured transfer rate.
+    pub bandwidth_bytes_per_s: u64,
+    /// Estimated freeze time, in µs. Zero until an estimate is available.
+    pub estimated_freeze_us: u64,
+    /// The part of the estimated freeze time for sending memory, in µs.
+    pub estimated_memory_us: u64,
+    /// The part of the estimated freeze time for finding, reading and sending files, in µs.
+    pub estimated_files_us: u64,
+    /// Current CPU throttling of the task, in percent.
+    pub throttle_percent: u32,
+}
+
+impl MigrationStats {
+    /// Truncates the statistics to sizes that no real migration exceeds, so that a node can't bloat the
+    /// replicated state.
+    pub fn bound(&mut self) {
+        const STEPS_MAX: usize = 256;
+        const STEP_NAME_BYTES_MAX: usize = 128;
+        const ROUNDS_MAX: usize = 2048;
+        self.steps.truncate(STEPS_MAX);
+        self.steps.iter_mut().for_each(|step| crate::event::shorten(&mut step.name, STEP_NAME_BYTES_MAX));
+        self.rounds.truncate(ROUNDS_MAX);
+    }
+
+    /// Merges one side's statistics into these, ignoring duplicates. Returns whether anything changed.
+    pub fn merge(&mut self, other: &MigrationStats) -> bool {
+        let old = self.clone();
+        for step in other.steps.iter().filter(|step| !old.steps.contains(step)) {
+            self.steps.push(step.clone());
+        }
+        for round in other.rounds.iter().filter(|round| !old.rounds.contains(round)) {
+            self.rounds.push(*round);
+        }
+        self.bytes = self.bytes.max(other.bytes);
+        self.frozen_bytes = self.frozen_bytes.max(other.frozen_bytes);
+        self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
+        self.freeze_us = self.freeze_us.max(other.freeze_us);
+        self.throttle_percent = self.throttle_percent.max(other.throttle_percent);
+        *self != old
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_is_idempotent() {
+        let step = MigrationStep { side: Side::Source, name: "dump".into(), started_us: 5, took_us: 7 };
+        let round = PreCopyRound { number: 1, sent_bytes: 4096, dirty_bytes: 0, took_us: 3 };
+        let part = MigrationStats {
+            steps: vec![step],
+            rounds: vec![round],
+            bytes: TransferBytes { memory: 4096, ..TransferBytes::default() },
+            ..MigrationStats::default()
+        };
+        let mut all = MigrationStats::default();
+        assert!(all.merge(&part));
+        assert!(!all.merge(&part));
+        assert_eq!(all, part);
+        assert!(all.merge(&MigrationStats { freeze_us: 9, ..MigrationStats::default() }));
+        assert_eq!((all.bytes.total(), all.freeze_us), (4096, 9));
+    }
+}

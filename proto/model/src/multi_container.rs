@@ -1,0 +1,92 @@
+//! Multi-container tasks.
+//!
+//! The first container that is not an init container is the *main* container. All others, sidecars and init
+//! containers, are *secondary* containers: they share its network and the task's volumes. Init containers run
+//! first, one at a time, each to completion.
+
+use crate::assignment::TaskAssignment;
+use crate::spec::{Container, Port, Template, VolumeMount};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of containers in a task.
+pub const CONTAINERS_MAX: usize = 16;
+
+impl Template {
+    /// All containers except the main one: sidecars and init containers.
+    pub fn secondary_containers(&self) -> impl Iterator<Item = &Container> {
+        self.containers.iter().filter(|container| container.name != self.container().name)
+    }
+
+    /// Whether another container waits for this one to become ready.
+    pub fn is_dependency(&self, name: &str) -> bool {
+        self.containers
+            .iter()
+            .flat_map(|container| &container.depends_on)
+            .any(|dependency| dependency == name)
+    }
+
+    /// The manifest path of `containers[index]`. Manifests list init containers separately.
+    pub fn container_path(&self, index: usize) -> String {
+        let is_init = self.containers[index].is_init;
+        let position = self.containers[..index].iter().filter(|earlier| earlier.is_init == is_init).count();
+        format!("spec.template.{}[{position}]", if is_init { "initContainers" } else { "containers" })
+    }
+
+    /// The images of all containers.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        self.containers.iter().map(|container| container.image.as_str())
+    }
+
+    /// The ports of all containers.
+    pub fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.containers.iter().flat_map(|container| &container.ports)
+    }
+
+    /// The task's volumes. A volume that several containers mount is returned once.
+    pub fn volumes(&self) -> impl Iterator<Item = &VolumeMount> {
+        let mut seen = BTreeSet::new();
+        self.containers
+            .iter()
+            .flat_map(|container| &container.volumes)
+            .filter(move |volume| seen.insert(&volume.name))
+    }
+
+    /// The ports of all containers, each with its path in the manifest.
+    pub fn port_fields(&self) -> impl Iterator<Item = (String, &Port)> {
+        self.fields("ports", |container| &container.ports)
+    }
+
+    /// The volume mounts of all containers, each with its path in the manifest.
+    pub fn volume_fields(&self) -> impl Iterator<Item = (String, &VolumeMount)> {
+        self.fields("volumes", |container| &container.volumes)
+    }
+
+    fn fields<'a, T: 'a>(
+        &'a self,
+        name: &'static str,
+        list: fn(&Container) -> &[T],
+    ) -> impl Iterator<Item = (String, &'a T)> {
+        self.containers.iter().enumerate().flat_map(move |(c, container)| {
+            list(container)
+                .iter()
+                .enumerate()
+                .map(move |(i, item)| (format!("{}.{name}[{i}]", self.container_path(c)), item))
+        })
+    }
+}
+
+impl TaskAssignment {
+    /// Returns the task's assignment reduced to one of its containers.
+    #[must_use]
+    pub fn with_only(&self, container: &Container) -> TaskAssignment {
+        let is_main = container.name == self.template.container().name;
+        let image = if is_main { self.image.as_ref() } else { self.secondary_images.get(&container.name) };
+        let template = Template { containers: vec![container.clone()], ..Template::clone(&self.template) };
+        TaskAssignment {
+            template: template.into(),
+            image: image.cloned(),
+            secondary_images: BTreeMap::new(),
+            ..self.clone()
+        }
+    }
+}

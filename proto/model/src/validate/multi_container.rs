@@ -1,0 +1,143 @@
+//! Validates that the containers of a task are compatible with each other.
+
+use super::Violations;
+use crate::health::Health;
+use crate::multi_container::CONTAINERS_MAX;
+use crate::spec::{Container, Template, VolumeMount};
+
+/// Maximum length of a container name in a multi-container task. The name becomes part of directory names.
+const CONTAINER_NAME_MAX: usize = 40;
+
+pub(super) fn check_containers(found: &mut Violations, template: &Template) {
+    let (all, field) = (&template.containers, "spec.template.containers");
+    found.check(
+        all.len() <= CONTAINERS_MAX,
+        field,
+        format!(
+            "{} containers exceed the maximum of {CONTAINERS_MAX}; split them into several workloads. Compose services that share a \
+            volume become one workload: mount a shared host directory instead (docs/data.md)",
+            all.len()
+        ),
+    );
+    found.check(all.iter().any(|container| !container.is_init), field, "must have at least one container");
+    for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
+        let path = template.container_path(i);
+        check_dependencies(found, &path, template, i);
+        if all.len() == 1 {
+            continue;
+        }
+        found.check(
+            container.name.len() <= CONTAINER_NAME_MAX,
+            format!("{path}.name"),
+            format!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task"),
+        );
+        if container.is_init {
+            check_init(found, &path, container);
+        }
+        all[..i].iter().for_each(|earlier| check_pair(found, &path, container, earlier));
+    }
+}
+
+/// Sidecars start in the order of the manifest, and the main container starts last.
+fn check_dependencies(found: &mut Violations, path: &str, template: &Template, index: usize) {
+    let (container, main) = (&template.containers[index], &template.container().name);
+    for (i, name) in container.depends_on.iter().enumerate() {
+        let position = template.containers.iter().position(|other| other.name == *name && !other.is_init);
+        let problem = match position {
+            _ if container.is_init => "init containers run in the order listed: remove `dependsOn`".into(),
+            None => format!("{name:?} is not in `containers`; `dependsOn` names sidecars of the same task"),
+            Some(_) if name == main => {
+                format!("{name:?} is the main container, which starts last: list another container first")
+            }
+            Some(position) if position >= index && container.name != *main => {
+                format!("list {name:?} before this container")
+            }
+            Some(_) => continue,
+        };
+        found.check(false, format!("{path}.dependsOn[{i}]"), problem);
+    }
+}
+
+fn check_init(found: &mut Violations, path: &str, container: &Container) {
+    let has_probe = matches!(container.healthcheck, Some(Health::Probe(_)));
+    for (field, is_set) in [
+        ("healthcheck", has_probe),
+        ("readinessProbe", container.readiness_probe.is_some()),
+        ("livenessProbe", container.liveness_probe.is_some()),
+        ("ports", !container.ports.is_empty()),
+    ] {
+        found.check(
+            !is_set,
+            format!("{path}.{field}"),
+            "is not allowed on an init container, which exits before the task serves traffic",
+        );
+    }
+}
+
+fn check_pair(found: &mut Violations, path: &str, container: &Container, earlier: &Container) {
+    let other = &earlier.name;
+    found.check(container.name != *other, format!("{path}.name"), format!("{other:?} is listed twice"));
+    for (i, port) in container.ports.iter().enumerate() {
+        let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
+        let problem =
+            format!("container {other} already uses this port, and the containers share one network");
+        found.check(
+            theirs.clone().all(|theirs| theirs.port != port.port),
+            format!("{path}.ports[{i}].port"),
+            &problem,
+        );
+        let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
+        found.check(is_free, format!("{path}.ports[{i}].publish"), problem);
+    }
+    let settings = |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
+    for (i, volume) in container.volumes.iter().enumerate() {
+        let agrees = earlier
+            .volumes
+            .iter()
+            .all(|theirs| theirs.name != volume.name || settings(theirs) == settings(volume));
+        let problem = format!(
+            "container {other} mounts the same volume: size, reserve, replicas, replicationInterval and maxLag must match"
+        );
+        found.check(agrees, format!("{path}.volumes[{i}]"), problem);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn check(first: Value, second: Value, expected: &[&str]) {
+        let container = |(name, mut more): (&str, Value)| {
+            more["image"] = "redis:7".into();
+            more.as_object_mut().unwrap().entry("name").or_insert(name.into());
+            more
+        };
+        let containers = [("one", first), ("two", second)].map(container);
+        let mut found = Violations::default();
+        check_containers(&mut found, &serde_json::from_value(json!({"containers": containers})).unwrap());
+        let fields: Vec<_> =
+            found.0.iter().map(|one| one.field.trim_start_matches("spec.template.")).collect();
+        assert_eq!(fields, expected);
+    }
+
+    #[test]
+    fn conflicting_containers_are_rejected() {
+        let port = |port: u16, publish: u16| json!({"ports": [{"port": port, "publish": publish}]});
+        let volume = |size: &str| json!({"volumes": [{"name": "data", "mountPath": "/data", "size": size}]});
+        check(json!({"isInit": true}), json!({}), &[]);
+        check(json!({"isInit": true}), json!({"isInit": true}), &["containers"]);
+        check(json!({"isInit": true, "ports": [{"port": 80}]}), json!({}), &["initContainers[0].ports"]);
+        check(json!({}), json!({"name": "one"}), &["containers[1].name"]);
+        check(json!({"dependsOn": ["two"]}), json!({}), &[]);
+        check(json!({"dependsOn": ["db"]}), json!({}), &["containers[0].dependsOn[0]"]);
+        check(json!({}), json!({"dependsOn": ["one"]}), &["containers[1].dependsOn[0]"]);
+        check(json!({}), json!({"dependsOn": ["two"]}), &["containers[1].dependsOn[0]"]);
+        check(json!({"isInit": true}), json!({"dependsOn": ["one"]}), &["containers[0].dependsOn[0]"]);
+        check(port(80, 8080), port(81, 8081), &[]);
+        check(port(80, 8080), port(80, 8081), &["containers[1].ports[0].port"]);
+        check(port(80, 8080), port(81, 8080), &["containers[1].ports[0].publish"]);
+        check(volume("1Gi"), volume("1Gi"), &[]);
+        check(volume("1Gi"), volume("2Gi"), &["containers[1].volumes[0]"]);
+    }
+}

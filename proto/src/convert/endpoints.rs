@@ -1,0 +1,195 @@
+//! Conversions for endpoint subscriptions, endpoint updates and the catalog.
+
+use super::checkpoint::optional;
+use super::{ValidationError, parsed};
+use crate::v1 as wire;
+use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
+use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+use dray_model::ids::WorkloadName;
+use dray_model::spec::SessionAffinity;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+impl From<EndpointSubscription> for wire::EndpointSubscriptionRequest {
+    fn from(subscription: EndpointSubscription) -> Self {
+        let texts = |addresses: BTreeSet<Ipv4Addr>| addresses.iter().map(Ipv4Addr::to_string).collect();
+        wire::EndpointSubscriptionRequest {
+            subscribe: texts(subscription.subscribe),
+            unsubscribe: texts(subscription.unsubscribe),
+            seen: subscription.seen.map(Into::into),
+            allow_stale: subscription.allow_stale,
+            catalog: subscription.catalog,
+        }
+    }
+}
+
+impl TryFrom<wire::EndpointSubscriptionRequest> for EndpointSubscription {
+    type Error = ValidationError;
+    fn try_from(request: wire::EndpointSubscriptionRequest) -> Result<Self, ValidationError> {
+        Ok(EndpointSubscription {
+            subscribe: addresses(&request.subscribe, "subscribe")?,
+            unsubscribe: addresses(&request.unsubscribe, "unsubscribe")?,
+            seen: request.seen.map(Into::into),
+            allow_stale: request.allow_stale,
+            catalog: request.catalog,
+        })
+    }
+}
+
+impl From<EndpointUpdate> for wire::EndpointUpdateResponse {
+    fn from(update: EndpointUpdate) -> Self {
+        let routes = update.nodes.into_iter().map(|(ip, node)| wire::Route {
+            ip: ip.to_string(),
+            underlay_ip: node.map(|node| node.to_string()).unwrap_or_default(),
+        });
+        let catalog = update.catalog.map(Into::into);
+        let position = update.position.map(Into::into);
+        wire::EndpointUpdateResponse { index: update.index, position, routes: routes.collect(), catalog }
+    }
+}
+
+impl TryFrom<wire::EndpointUpdateResponse> for EndpointUpdate {
+    type Error = ValidationError;
+    fn try_from(response: wire::EndpointUpdateResponse) -> Result<Self, ValidationError> {
+        let nodes = response.routes.iter().map(|route| {
+            let node = Some(&route.underlay_ip).filter(|node| !node.is_empty());
+            let node = node.map(|node| parsed(node, "routes.underlay_ip")).transpose()?;
+            Ok((parsed(&route.ip, "routes.ip")?, node))
+        });
+        let catalog = response.catalog.map(TryInto::try_into).transpose()?;
+        let position = response.position.map(Into::into);
+        Ok(EndpointUpdate {
+            index: response.index,
+            position,
+            nodes: nodes.collect::<Result<_, ValidationError>>()?,
+            catalog,
+        })
+    }
+}
+
+impl From<CatalogChange> for wire::CatalogChange {
+    fn from(change: CatalogChange) -> Self {
+        let removed = change.services.iter().filter(|(_, service)| service.is_none());
+        let removed = removed.map(|(name, _)| name.to_string()).collect();
+        let services =
+            change.services.into_iter().filter_map(|(name, service)| Some(service_to_wire(name, service?)));
+        let nodes = change.nodes.map(|nodes| wire::NodeAddresses {
+            nodes: nodes
+                .into_iter()
+                .map(|(underlay, CatalogNode { ip, public_key, mtu })| wire::CatalogNode {
+                    underlay_ip: underlay.to_string(),
+                    ip: ip.to_string(),
+                    public_key,
+                    mtu,
+                })
+                .collect(),
+        });
+        wire::CatalogChange { full: change.is_full, services: services.collect(), removed, nodes }
+    }
+}
+
+fn service_to_wire(name: WorkloadName, service: Service) -> wire::Service {
+    let task = |(slot, ServiceTask { ip, ready, gone }): (u32, ServiceTask)| wire::ServiceTask {
+        slot,
+        ip: ip.to_string(),
+        ready,
+        gone,
+    };
+    wire::Service {
+        name: name.into(),
+        address: service.address.map(|address| address.to_string()).unwrap_or_default(),
+        tasks: service.tasks.into_iter().map(task).collect(),
+        ports: service.ports.into_iter().map(Into::into).collect(),
+        client_affinity: service.session_affinity == SessionAffinity::ClientIp,
+    }
+}
+
+impl TryFrom<wire::CatalogChange> for CatalogChange {
+    type Error = ValidationError;
+    fn try_from(change: wire::CatalogChange) -> Result<Self, ValidationError> {
+        let mut services = BTreeMap::new();
+        for service in change.services {
+            services.insert(parsed(&service.name, "catalog.name")?, Some(service.try_into()?));
+        }
+        for name in &change.removed {
+            services.insert(parsed(name, "catalog.removed")?, None);
+        }
+        let node = |node: wire::CatalogNode| {
+            let ip = parsed(&node.ip, "catalog.nodes.ip")?;
+            let known = CatalogNode { ip, public_key: node.public_key, mtu: node.mtu };
+            Ok((parsed(&node.underlay_ip, "catalog.nodes.underlay_ip")?, known))
+        };
+        let nodes = change
+            .nodes
+            .map(|known| known.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
+        Ok(CatalogChange { is_full: change.full, services, nodes: nodes.transpose()? })
+    }
+}
+
+impl TryFrom<wire::Service> for Service {
+    type Error = ValidationError;
+    fn try_from(service: wire::Service) -> Result<Self, ValidationError> {
+        let task = |task: &wire::ServiceTask| {
+            let ip = parsed(&task.ip, "catalog.tasks.ip")?;
+            Ok((task.slot, ServiceTask { ip, ready: task.ready, gone: task.gone }))
+        };
+        Ok(Service {
+            address: optional(&service.address, "catalog.address")?,
+            tasks: service.tasks.iter().map(task).collect::<Result<_, ValidationError>>()?,
+            ports: super::each(service.ports)?,
+            session_affinity: super::spec::session_affinity(service.client_affinity),
+        })
+    }
+}
+
+fn addresses(texts: &[String], field: &str) -> Result<BTreeSet<Ipv4Addr>, ValidationError> {
+    texts.iter().map(|text| parsed(text, field)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::spec::{Port, Protocol};
+
+    #[test]
+    fn endpoint_messages_round_trip() {
+        let (task, node) = (Ipv4Addr::new(10, 88, 1, 1), Ipv4Addr::new(10, 77, 0, 2));
+        let gone = Ipv4Addr::new(10, 88, 1, 2);
+        let service = Service {
+            address: Some(Ipv4Addr::new(10, 89, 0, 2)),
+            tasks: [(3, ServiceTask { ip: task, ready: true, gone: true })].into(),
+            ports: vec![Port { name: "web".into(), port: 80, protocol: Protocol::Udp, publish: Some(81) }],
+            session_affinity: SessionAffinity::ClientIp,
+        };
+        let services = [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
+        let known = CatalogNode { ip: gone, public_key: "key".into(), mtu: 1450 };
+        let catalog = CatalogChange { is_full: true, services, nodes: Some([(node, known)].into()) };
+        let position = Some(dray_model::LogPosition {
+            cluster: dray_model::ClusterId(1),
+            generation: 2,
+            leadership: 3,
+            index: 4,
+        });
+        let update = EndpointUpdate {
+            index: 7,
+            position,
+            nodes: [(task, Some(node)), (gone, None)].into(),
+            catalog: Some(catalog),
+        };
+        assert_eq!(EndpointUpdate::try_from(wire::EndpointUpdateResponse::from(update.clone())), Ok(update));
+        let subscription = EndpointSubscription {
+            subscribe: [task].into(),
+            unsubscribe: [gone].into(),
+            seen: position,
+            allow_stale: true,
+            catalog: true,
+        };
+        assert_eq!(
+            EndpointSubscription::try_from(wire::EndpointSubscriptionRequest::from(subscription.clone())),
+            Ok(subscription)
+        );
+        let wrong =
+            wire::EndpointSubscriptionRequest { subscribe: vec!["redis-0".into()], ..Default::default() };
+        assert!(EndpointSubscription::try_from(wrong).unwrap_err().to_string().contains("subscribe"));
+    }
+}

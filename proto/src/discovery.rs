@@ -1,0 +1,160 @@
+//! Leader discovery: finds the leading scheduler, and opens an agent session with it.
+//!
+//! Thousands of agents search at the same time after a leader is lost. Each agent therefore reuses its
+//! connections until it finds the leader, and backs off exponentially while there is none.
+
+use crate::connect::{ChannelError, ExpectedPeer};
+use crate::status::leader_hint;
+use crate::tls::Credentials;
+use crate::v1::agent_message::Message;
+use crate::v1::agent_session_client::AgentSessionClient;
+use crate::v1::{AgentMessage, Hello, SchedulerMessage};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Status, Streaming};
+
+/// Minimum and maximum back-off between connection attempts.
+const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+
+/// Maximum size of a message from a scheduler. It must fit a node's full assignment.
+const MESSAGE_MAX: usize = 64 << 20;
+/// Capacity of the queue of outgoing messages to the scheduler.
+const SEND_QUEUE_CAPACITY: usize = 64;
+
+/// An open session between a node's agent and the leader.
+#[derive(Debug)]
+pub struct LeaderSession {
+    /// The leader's address.
+    pub scheduler: String,
+    /// Sends messages to the leader.
+    pub sender: mpsc::Sender<AgentMessage>,
+    /// Messages from the leader. The first is a `Welcome`.
+    pub receiver: Streaming<SchedulerMessage>,
+}
+
+/// Failure to open a session with the leader.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoveryError {
+    /// The scheduler's address or the certificates are malformed.
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+    /// The scheduler at this address did not respond in time.
+    #[error("timed out waiting for scheduler {0}")]
+    Timeout(String),
+    /// The scheduler refused to open a session with this node.
+    #[error("{scheduler}: {}: {}", .status.code(), .status.message())]
+    Refused {
+        /// The scheduler's address.
+        scheduler: String,
+        /// The gRPC status that the scheduler returned. Its message gives the reason.
+        status: Status,
+    },
+}
+
+impl DiscoveryError {
+    /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
+    pub fn permanent_refusal(&self) -> Option<&str> {
+        let DiscoveryError::Refused { status, .. } = self else { return None };
+        let reason = crate::status::details(status).reason;
+        matches!(reason.as_str(), "AgentTooOld" | "AgentTooNew" | "LogMismatch" | "ClusterOnHold")
+            .then(|| status.message())
+    }
+}
+
+/// Finds the leader whenever an agent needs a new session. Lives as long as the agent.
+#[derive(Debug)]
+pub struct LeaderDiscovery {
+    credentials: Credentials,
+    settings: fn(Endpoint) -> Endpoint,
+    schedulers: Vec<SocketAddr>,
+    /// Index of the next scheduler to try.
+    next: usize,
+    /// The leader's address, if a follower has provided it.
+    leader_hint: Option<String>,
+    backoff: Duration,
+    channels: BTreeMap<String, Channel>,
+}
+
+impl LeaderDiscovery {
+    /// Creates a leader discovery that tries `schedulers` in turn, starting at index `first`. `settings`
+    /// configures each connection.
+    pub fn new(
+        credentials: Credentials,
+        schedulers: &[SocketAddr],
+        first: usize,
+        settings: fn(Endpoint) -> Endpoint,
+    ) -> LeaderDiscovery {
+        let schedulers = schedulers.to_vec();
+        let (leader_hint, channels) = (None, BTreeMap::new());
+        LeaderDiscovery {
+            credentials,
+            settings,
+            schedulers,
+            next: first,
+            leader_hint,
+            backoff: BACKOFF_RANGE[0],
+            channels,
+        }
+    }
+
+    /// Requests a session from the next scheduler, and follows any redirect to the leader. The timeout
+    /// applies to each attempt.
+    ///
+    /// # Errors
+    /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::pause`] before retrying.
+    pub async fn attach(
+        &mut self,
+        hello: Hello,
+        attempt_timeout: Duration,
+    ) -> Result<LeaderSession, DiscoveryError> {
+        loop {
+            let (scheduler, channel) = self.next_candidate()?;
+            let mut client = AgentSessionClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
+            let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
+            // Cannot fail: the queue is empty and its receiver is still in scope.
+            let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
+            let status = match timeout(attempt_timeout, client.attach(ReceiverStream::new(outgoing))).await {
+                Ok(Ok(answer)) => {
+                    self.on_leader_found(&scheduler);
+                    return Ok(LeaderSession { scheduler, sender, receiver: answer.into_inner() });
+                }
+                Ok(Err(status)) => status,
+                Err(_) => return Err(DiscoveryError::Timeout(scheduler)),
+            };
+            match leader_hint(&status) {
+                Some(leader) if leader != scheduler => self.leader_hint = Some(leader.into()),
+                _ => return Err(DiscoveryError::Refused { scheduler, status }),
+            }
+        }
+    }
+
+    /// Returns the address of the next scheduler to try, and a channel to it.
+    fn next_candidate(&mut self) -> Result<(String, Channel), ChannelError> {
+        let next = || self.schedulers[self.next % self.schedulers.len()].to_string();
+        let address = self.leader_hint.take().unwrap_or_else(next);
+        if let Some(channel) = self.channels.get(&address) {
+            return Ok((address, channel.clone()));
+        }
+        let channel = self.credentials.channel_with(&address, ExpectedPeer::AnyScheduler, self.settings)?;
+        self.channels.insert(address.clone(), channel.clone());
+        Ok((address, channel))
+    }
+
+    /// Resets the back-off once the leader is found, and closes the connections to all other schedulers.
+    fn on_leader_found(&mut self, leader: &str) {
+        self.backoff = BACKOFF_RANGE[0];
+        self.channels.retain(|address, _| address == leader);
+    }
+
+    /// Advances to the next scheduler after a failed attempt, and sleeps with exponential back-off.
+    pub async fn back_off(&mut self) {
+        self.next += 1;
+        tokio::time::sleep(self.backoff).await;
+        self.backoff = (self.backoff * 2).min(BACKOFF_RANGE[1]);
+    }
+}

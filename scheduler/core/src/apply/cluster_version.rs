@@ -1,0 +1,50 @@
+//! Changes the cluster version, and the witness nodes that agents query when there is no leader.
+
+use super::stale;
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::version::ClusterVersion;
+use crate::witness::WitnessSets;
+use dray_model::ids::NodeName;
+use std::collections::BTreeSet;
+
+/// Raises the cluster version by one. The leader has already checked that all members support the new
+/// version.
+pub(super) fn raise(state: &mut State, to: ClusterVersion) -> Result<Reply, Refusal> {
+    if to != state.cluster_version().next() {
+        return Err(stale(format!("the next cluster version is {to}")));
+    }
+    state.set_cluster_version(to);
+    Ok(Reply::Done)
+}
+
+pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) -> Result<Reply, Refusal> {
+    let known = members.iter().all(|name| state.node(name).is_some());
+    if members.is_empty() || !known || state.witnesses().is_full() {
+        return Err(stale("the proposed witness set is valid".into()));
+    }
+    let (entry, members) = (state.applied(), members.clone());
+    state.edit_witnesses(|witness_sets| witness_sets.choose(entry, members));
+    Ok(Reply::Done)
+}
+
+pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> Result<Reply, Refusal> {
+    if since > state.witnesses().since() {
+        return Err(stale(format!("log entry {since} chose a witness set")));
+    }
+    state.edit_witnesses(|witness_sets| witness_sets.forget_before(since));
+    Ok(Reply::Done)
+}
+
+/// Makes the cluster's first node its only witness. This is safe because no node can know of another witness
+/// set.
+pub(super) fn init_witnesses(state: &mut State, node: &NodeName) {
+    if state.witnesses().current().next().is_none() {
+        let (entry, members) = (state.applied(), BTreeSet::from([node.clone()]));
+        state.edit_witnesses(|witness_sets| {
+            *witness_sets = WitnessSets::default();
+            witness_sets.choose(entry, members);
+        });
+    }
+}

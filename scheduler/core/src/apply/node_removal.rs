@@ -1,0 +1,83 @@
+//! Permanent removal of nodes.
+//!
+//! Only a user can know that a machine won't come back. Until the node is deleted, its tasks may have to wait
+//! for it, and it counts toward the half of the nodes that the leader must hear from before declaring another
+//! node lost.
+
+use super::nodes::{existing, record_event};
+use super::{checkpoints, daemons, images, report, volumes};
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::event::EventLevel;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::{Liveness, Volume, VolumeId};
+
+/// Marks a node as permanently shut down. The planner removes it later.
+pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> Result<Reply, Refusal> {
+    let node = existing(state, name)?;
+    if !force && node.liveness == Liveness::Ready {
+        return Err(Refusal::NodeReady { node: name.clone() });
+    }
+    // Tasks with volume replicas can fail over, so they lose nothing.
+    let loses_something = |id: &TaskId| {
+        let counts = state.task(id).is_some_and(|task| !state.is_daemon_task(task) && !state.is_done(task));
+        counts && !state.can_fail_over(id)
+    };
+    let tasks: Vec<TaskId> = owned_tasks(state, name).into_iter().filter(loses_something).collect();
+    if !force && !tasks.is_empty() {
+        return Err(Refusal::NodeHasTasks { node: name.clone(), tasks });
+    }
+    let is_copied = |volume: &Volume| !volume.id.is_detached() && state.can_fail_over(&volume.id.task);
+    let there = state.volumes().on_node(name).filter(|volume| !is_copied(volume));
+    let volumes: Vec<VolumeId> = there.map(|volume| volume.id.clone()).collect();
+    if !force && !volumes.is_empty() {
+        return Err(Refusal::NodeHasVolumes { node: name.clone(), volumes });
+    }
+    if !node.deleting {
+        state.edit_node(name, |node| {
+            node.cordoned = true;
+            node.deleting = true;
+        });
+        daemons::reassign_slots(state);
+        record_event(
+            state,
+            EventLevel::Info,
+            name,
+            "Deleting",
+            "node is marked as permanently shut down".into(),
+        );
+    }
+    Ok(Reply::Done)
+}
+
+/// The node's tasks that can't be rescheduled as long as the node might come back.
+fn owned_tasks(state: &State, name: &NodeName) -> Vec<TaskId> {
+    state.tasks_on(name).filter(|task| !state.is_vacant(task)).map(|task| task.id.clone()).collect()
+}
+
+/// Removes a node from the state. Its tasks may be rescheduled; its images, checkpoint files and volumes are
+/// forgotten.
+pub(super) fn remove(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
+    let node = existing(state, name)?;
+    if !state.is_removable(&node) {
+        return Err(Refusal::Stale { what: format!("{name} is deleted and lost") });
+    }
+    for task in owned_tasks(state, name) {
+        state.epoch_grants_mut().release(&task);
+    }
+    report::forget_node(state, name);
+    images::forget_holder(state, name);
+    checkpoints::forget_holder(state, &node);
+    volumes::forget_node(state, name);
+    state.remove_node(&node);
+    daemons::reassign_slots(state);
+    record_event(
+        state,
+        EventLevel::Info,
+        name,
+        "Deleted",
+        "node removed; a machine with the same name will register as a new node".into(),
+    );
+    Ok(Reply::Done)
+}

@@ -1,0 +1,84 @@
+//! Online expansion of volumes while their tasks run.
+
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::ids::NodeName;
+use dray_model::resources::MemoryBytes;
+use dray_model::spec::{Template, VolumeMount};
+use dray_model::validate::Violation;
+use dray_model::{Migration, Volume, Workload};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A pending increase of a volume's size, or change of its reservation.
+struct Expansion {
+    volume: Volume,
+    wanted: VolumeMount,
+    /// Path of the volume in the manifest.
+    field: String,
+}
+
+/// The volume expansions that a template requires for a workload's placed tasks. Tasks of older revisions are
+/// expanded when they are replaced.
+fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Expansion> {
+    let tasks = state.tasks_of(&workload.name);
+    let present = tasks.filter(|task| task.revision == workload.revision && task.node.is_some());
+    let volumes: Vec<&Volume> = present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
+    let mut growths = Vec::new();
+    let mut seen = BTreeSet::new();
+    for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name)) {
+        let differs = |volume: &Volume| {
+            volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
+        };
+        let changed = volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
+        growths.extend(changed.map(|volume| Expansion {
+            volume: Volume::clone(volume),
+            wanted: wanted.clone(),
+            field: field.clone(),
+        }));
+    }
+    growths
+}
+
+/// Refuses a template whose volumes can't be expanded on their current nodes.
+pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> Result<(), Refusal> {
+    let mut promised: BTreeMap<NodeName, u64> = BTreeMap::new();
+    let mut violations = Vec::new();
+    for Expansion { volume, wanted, field } in expansions(state, workload, template) {
+        let more = wanted.reserved_bytes().saturating_sub(volume.reserved_bytes);
+        let on_node = promised.entry(volume.node.clone()).or_default();
+        *on_node = on_node.saturating_add(more);
+        let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
+        let moves = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
+        let problem = if let Some(migration) = state.migrations().values().find(moves) {
+            format!(
+                "volume {} can't be expanded during migration {}; apply again when the migration has finished",
+                volume.id, migration.id
+            )
+        } else if *on_node > free {
+            // Round down to whole MiB for readability.
+            let (more, free) = (MemoryBytes(more), MemoryBytes(free >> 20 << 20));
+            let (id, node, task) = (&volume.id, &volume.node, &volume.id.task);
+            format!(
+                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl migrate {task}` to move it to a node with more space"
+            )
+        } else {
+            continue;
+        };
+        violations.push(Violation { field: format!("{field}.size"), problem });
+    }
+    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+}
+
+/// Expands the volumes of a workload's tasks to the sizes in the template.
+pub(super) fn expand_all(state: &mut State, workload: &Workload, template: &Template) {
+    for Expansion { volume, wanted, .. } in expansions(state, workload, template) {
+        state.put_volume(expanded(volume, &wanted));
+    }
+}
+
+/// Returns the volume with at least the requested size and with the requested reservation. The planner
+/// replaces a replica that no longer fits on its node.
+pub(super) fn expanded(volume: Volume, wanted: &VolumeMount) -> Volume {
+    let size_bytes = volume.size_bytes.max(wanted.size.0);
+    Volume { size_bytes, reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0), ..volume }
+}

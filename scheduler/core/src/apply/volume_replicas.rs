@@ -1,0 +1,180 @@
+//! Volume replicas of consistency groups: their node, their snapshot time, and why they lag.
+//!
+//! A complete replica is dropped only when a newer complete replica exists, or when replication is no longer
+//! wanted and the primary's node is ready.
+
+use super::stale;
+use super::volumes::{existing_group, record_event};
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::replication::VolumeGroup;
+use crate::state::State;
+use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
+use dray_model::event::EventLevel as Severity;
+use dray_model::ids::NodeName;
+use dray_model::{Volume, VolumeId, VolumeReplica};
+
+/// Starts replicating a volume group to `node`.
+pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> Result<Reply, Refusal> {
+    let group = existing_group(state, id)?;
+    let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
+    if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
+        return Err(stale(format!("volume {id} can be replicated to {node}")));
+    }
+    for volume in group.to_vec() {
+        retarget(state, volume, node);
+    }
+    Ok(Reply::Done)
+}
+
+fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
+    let (there, elsewhere): (Vec<_>, Vec<_>) = volume.replicas().cloned().partition(|one| one.node == *node);
+    let mut retired_replica = None;
+    for replica in elsewhere {
+        match replica.at_ms {
+            Some(_) if retired_replica.is_none() => retired_replica = Some(replica),
+            Some(_) | None => state.discard_volume(&replica.node, replica.dir),
+        }
+    }
+    let copy = there.into_iter().next().unwrap_or_else(|| {
+        record_event(
+            state,
+            Severity::Info,
+            &volume.id,
+            "Replicating",
+            format!("creating a replica on {node}"),
+        );
+        VolumeReplica {
+            node: node.clone(),
+            dir: volume.dir.for_replica(unique_entry(state)),
+            at_ms: None,
+            in_sync: false,
+        }
+    });
+    state.put_volume(Volume { replica: Some(copy), retired_replica, replication_error: None, ..volume });
+}
+
+/// A unique number for the entry being applied. It includes the generation, because a log restored from
+/// backup reuses indexes.
+fn unique_entry(state: &State) -> u64 {
+    state.identity().generation().saturating_sub(1) * 1_000_000_000 + state.applied()
+}
+
+/// Removes the replicas of a volume group that no longer needs them.
+pub(super) fn stop(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
+    let group = existing_group(state, id)?;
+    if group.policy().is_some() || !state.is_ready(&group.first().node) {
+        return Err(stale(format!("the replica of volume {id} is not needed")));
+    }
+    for volume in group.to_vec() {
+        let volume = discard_replicas(state, volume);
+        state.put_volume(volume);
+    }
+    Ok(Reply::Done)
+}
+
+/// Schedules a volume's replicas for removal. The caller must store or remove the returned volume.
+pub(super) fn discard_replicas(state: &mut State, volume: Volume) -> Volume {
+    volume.replicas().for_each(|replica| state.discard_volume(&replica.node, replica.dir.clone()));
+    Volume { replica: None, retired_replica: None, replication_error: None, ..volume }
+}
+
+/// Marks a volume as writable by a newly placed task. Replicas that were in sync start to lag now.
+pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
+    let lagging = |replica: VolumeReplica| match replica.in_sync {
+        true => VolumeReplica { at_ms: Some(state.clock_ms()), in_sync: false, ..replica },
+        false => replica,
+    };
+    Volume {
+        generation: volume.generation + 1,
+        replica: volume.replica.map(lagging),
+        retired_replica: volume.retired_replica.map(lagging),
+        destination: None,
+        ..volume
+    }
+}
+
+/// Forces another sync of an idle volume's replica before the volume leaves its node. The replica may have
+/// been in sync for months, and its node's disk may have been replaced since.
+pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
+    Volume { destination: volume.destination.clone(), ..open_for_writing(state, volume) }
+}
+
+/// Applies a node's reports about volume replicas. Agents repeat these reports in each session.
+pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[ReplicaReport]) {
+    for ReplicaReport { dir, outcome } in reports {
+        let mut volumes = state.volumes().records().values();
+        let found = volumes
+            .find_map(|volume| Some((volume, volume.replica.as_ref().filter(|copy| copy.dir == *dir)?)));
+        let Some((volume, copy)) = found else { continue };
+        match outcome {
+            ReplicationOutcome::Stored { at_ms, idle_generation } if copy.node == *node => {
+                let in_sync = *idle_generation == Some(volume.generation);
+                if in_sync || (copy.at_ms < Some(*at_ms) && !copy.in_sync) {
+                    let (volume, copy) =
+                        (volume.clone(), VolumeReplica { at_ms: Some(*at_ms), in_sync, ..copy.clone() });
+                    store(state, volume, copy);
+                }
+            }
+            ReplicationOutcome::Failed { reason } if volume.node == *node && !copy.in_sync => {
+                let volume = volume.clone();
+                set_error(state, volume, reason);
+            }
+            ReplicationOutcome::Stored { .. } | ReplicationOutcome::Failed { .. } => {}
+        }
+    }
+}
+
+/// Records a replica's newer snapshot, and discards the retired replica that it supersedes.
+fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
+    let node = &copy.node;
+    if volume.replica.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
+        record_event(
+            state,
+            Severity::Info,
+            &volume.id,
+            "Replicated",
+            format!("the replica on {node} is complete"),
+        );
+    } else if volume.replication_error.is_some() {
+        record_event(
+            state,
+            Severity::Info,
+            &volume.id,
+            "ReplicaCaughtUp",
+            format!("replication to {node} has resumed"),
+        );
+    }
+    if let Some(retired) = &volume.retired_replica {
+        state.discard_volume(&retired.node, retired.dir.clone());
+    }
+    state.put_volume(Volume {
+        replica: Some(copy),
+        retired_replica: None,
+        replication_error: None,
+        ..volume
+    });
+}
+
+/// Records why the planner found a volume group's replica missing or lagging.
+pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> Result<Reply, Refusal> {
+    for volume in existing_group(state, id)?.to_vec() {
+        set_error(state, volume, reason);
+    }
+    Ok(Reply::Done)
+}
+
+/// Stores the latest replication error. Only the first error since the last snapshot emits an event.
+fn set_error(state: &mut State, volume: Volume, reason: &str) {
+    if volume.replication_error.is_none() {
+        let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {
+            Some(replica) => {
+                let lag = humantime::format_duration(VolumeGroup::lag(replica, state.clock_ms()));
+                format!("the replica on {} is {lag} behind: {reason}", replica.node)
+            }
+            None => format!("the volume has no replica yet: {reason}"),
+        };
+        record_event(state, Severity::Warning, &volume.id, "ReplicaBehind", message);
+    }
+    state.put_volume(Volume { replication_error: Some(reason.to_owned()), ..volume });
+}

@@ -1,0 +1,80 @@
+//! Disruption budgets: how many tasks may be interrupted voluntarily by drains, rolling updates and
+//! rebalancing.
+
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::ids::WorkloadName;
+use dray_model::{DesiredState, Task, Workload};
+use std::collections::BTreeMap;
+
+/// Each workload's remaining disruption budget, after the steps planned so far.
+#[derive(Clone)]
+pub(crate) struct DisruptionBudgets<'a> {
+    state: &'a State,
+    left: BTreeMap<&'a WorkloadName, u32>,
+}
+
+impl<'a> DisruptionBudgets<'a> {
+    pub(crate) fn new(state: &'a State) -> DisruptionBudgets<'a> {
+        DisruptionBudgets { state, left: BTreeMap::new() }
+    }
+
+    /// Consumes budget to disrupt a task. Returns `false` if the budget is exhausted.
+    pub(crate) fn take(&mut self, task: &'a Task) -> bool {
+        self.left_for(task).is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
+    }
+
+    /// Whether the budget allows disrupting a task.
+    pub(crate) fn allows(&mut self, task: &'a Task) -> bool {
+        self.left_for(task).is_none_or(|left| *left > 0)
+    }
+
+    /// Returns the remaining budget of a task's workload. `None` if the task is already unavailable and so
+    /// needs no budget.
+    fn left_for(&mut self, task: &'a Task) -> Option<&mut u32> {
+        let workload = self.state.workload(&task.id.workload).filter(|_| is_available(self.state, task))?;
+        Some(self.left.entry(&workload.name).or_insert_with(|| remaining_budget(self.state, workload)))
+    }
+}
+
+/// Returns how many more tasks of a workload may become unavailable.
+fn remaining_budget(state: &State, workload: &Workload) -> u32 {
+    let Some(may_be_missing) = workload.spec.max_unavailable else { return u32::MAX };
+    available_count(state, workload).saturating_sub(desired_count(workload).saturating_sub(may_be_missing))
+}
+
+/// Checks that the disruption budget lets a drain or the balancer migrate a task, now or after in-progress
+/// migrations finish.
+///
+/// # Errors
+/// Too many of the workload's tasks are unavailable for reasons other than migration.
+pub(crate) fn check_disruption_budget(state: &State, task: &Task) -> Result<(), Refusal> {
+    let Some(workload) = state.workload(&task.id.workload) else { return Ok(()) };
+    let Some(max_unavailable) = workload.spec.max_unavailable else { return Ok(()) };
+    let moves = |task: &&Task| task.migration.is_some() && task.observed.is_ready();
+    let moving = u32::try_from(state.desired_tasks_of(workload).filter(moves).count()).unwrap_or(u32::MAX);
+    let missing =
+        desired_count(workload).saturating_sub(available_count(state, workload).saturating_add(moving));
+    if missing < max_unavailable || !is_available(state, task) {
+        return Ok(());
+    }
+    Err(Refusal::DisruptionBudgetExceeded { task: task.id.clone(), max_unavailable, missing })
+}
+
+/// Returns a workload's desired task count, excluding surge tasks.
+fn desired_count(workload: &Workload) -> u32 {
+    workload.wanted().saturating_sub(workload.surge())
+}
+
+fn available_count(state: &State, workload: &Workload) -> u32 {
+    let serving = state.desired_tasks_of(workload).filter(|task| is_available(state, task)).count();
+    u32::try_from(serving).unwrap_or(u32::MAX)
+}
+
+/// Whether a task is ready and isn't stopping or migrating.
+fn is_available(state: &State, task: &Task) -> bool {
+    task.observed.is_ready()
+        && task.desired == DesiredState::Run
+        && task.migration.is_none()
+        && !state.is_vacant(task)
+}

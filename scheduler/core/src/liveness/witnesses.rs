@@ -1,0 +1,54 @@
+//! Chooses the witness nodes.
+use crate::hash::digest;
+use crate::state::State;
+use crate::witness::WITNESS_COUNT;
+use dray_model::ids::NodeName;
+use dray_model::{Liveness, Node};
+use std::collections::BTreeSet;
+
+/// Proposes a new witness set, or `None` if the current one is as good. Healthy members stay, and vacancies
+/// are filled in a deterministic pseudo-random order.
+pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
+    let witness_sets = state.witnesses();
+    let is_fit = |node: &Node| node.liveness == Liveness::Ready && !node.deleting;
+    let retained: Vec<&NodeName> =
+        witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
+    let is_complete = retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
+    if is_complete || witness_sets.is_full() {
+        return None;
+    }
+    let others = state.nodes().values().filter(|node| is_fit(node) && !witness_sets.contains(&node.name));
+    let mut others: Vec<(u64, &NodeName)> =
+        others.map(|node| (digest(node.name.as_str().as_bytes()), &node.name)).collect();
+    others.sort_unstable();
+    let members = retained.into_iter().chain(others.into_iter().map(|(_, name)| name));
+    let members: BTreeSet<NodeName> = members.take(WITNESS_COUNT).cloned().collect();
+    (!members.is_empty() && !members.iter().eq(witness_sets.current())).then_some(members)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Op;
+    use crate::testing;
+
+    #[test]
+    fn witness_set_is_capped_and_replaces_lost_members() {
+        let mut state = testing::cluster(3);
+        assert_eq!(propose(&state), None, "all three nodes are already witnesses");
+        for number in 4..=40 {
+            testing::join(&mut state, number);
+        }
+        let chosen = propose(&state).unwrap();
+        assert_eq!(chosen.len(), WITNESS_COUNT);
+        assert!(["node-1", "node-2", "node-3"].iter().all(|name| chosen.contains(&name.parse().unwrap())));
+        testing::run(&mut state, Op::ChooseWitnesses { members: chosen.clone() }).unwrap();
+        assert_eq!(propose(&state), None);
+        let lost: NodeName = "node-2".parse().unwrap();
+        let session = state.session(&lost).unwrap();
+        testing::run(&mut state, Op::MarkNodeLost { node: lost.clone(), session }).unwrap();
+        let next = propose(&state).unwrap();
+        assert_eq!((next.len(), next.intersection(&chosen).count()), (WITNESS_COUNT, WITNESS_COUNT - 1));
+        assert!(!next.contains(&lost));
+    }
+}

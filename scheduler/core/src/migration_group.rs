@@ -1,0 +1,149 @@
+//! Migration groups and their concurrency limits. A single migration is treated as a group of one.
+//!
+//! A group counts once against the limit of each of its nodes and each link between them, however many tasks
+//! it has. Its members are frozen together, so they can't wait for each other's turn.
+
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
+use dray_model::migration::MigrationParams;
+use dray_model::spec::OnTimeout;
+use dray_model::{Liveness, Migration, MigrationPhase, Task};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Prefix of the reason of a migration that a drain requested.
+pub(crate) const DRAIN_REASON_PREFIX: &str = "drain of ";
+
+/// All members of a migration's group, including the migration itself.
+pub(crate) fn members_of(state: &State, id: MigrationId) -> Option<Vec<Migration>> {
+    let migration = state.migration(id)?;
+    Some(match migration.group {
+        Some(group) => state.group(group).cloned().collect(),
+        None => vec![migration.clone()],
+    })
+}
+
+/// Identifies a migration group, or a migration that has no group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum GroupKey {
+    Single(MigrationId),
+    Group(GroupId),
+}
+
+fn group_key(migration: &Migration) -> GroupKey {
+    migration.group.map_or(GroupKey::Single(migration.id), GroupKey::Group)
+}
+
+/// All undecided migration groups, oldest first.
+pub(crate) fn undecided(state: &State) -> Vec<Vec<&Migration>> {
+    let mut found: BTreeMap<GroupKey, Vec<&Migration>> = BTreeMap::new();
+    for migration in state.migrations().values().filter(|m| m.is_undecided()) {
+        found.entry(group_key(migration)).or_default().push(migration);
+    }
+    let mut found: Vec<_> = found.into_values().collect();
+    found.sort_by_key(|members| members.first().map(|m| m.id));
+    found
+}
+
+/// A scope in which the number of concurrent migrations is limited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LimitScope<'a> {
+    /// A node, counting both incoming and outgoing migrations.
+    Node(&'a NodeName),
+    /// A pair of nodes, in either direction. The names are sorted.
+    Link(&'a NodeName, &'a NodeName),
+}
+
+impl LimitScope<'_> {
+    pub(crate) fn is_link(self) -> bool {
+        match self {
+            LimitScope::Link(..) => true,
+            LimitScope::Node(_) => false,
+        }
+    }
+}
+
+fn scopes_of(migration: &Migration) -> [LimitScope<'_>; 3] {
+    let (source, target) = (&migration.source, &migration.target);
+    [
+        LimitScope::Node(source),
+        LimitScope::Node(target),
+        LimitScope::Link(source.min(target), source.max(target)),
+    ]
+}
+
+/// The nodes and links whose limits a migration group counts against.
+pub(crate) fn limit_scopes<'a>(members: impl IntoIterator<Item = &'a Migration>) -> BTreeSet<LimitScope<'a>> {
+    members.into_iter().flat_map(scopes_of).collect()
+}
+
+/// The number of migration groups in progress on each node and link. A committed migration with a lost target
+/// doesn't count, because the target may never come back to finish it.
+pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
+    let is_lost = |node: &NodeName| state.node(node).is_none_or(|node| node.liveness == Liveness::Lost);
+    let rests = |m: &Migration| !m.is_undecided() && is_lost(&m.target);
+    let mut seen = BTreeSet::new();
+    let mut count = BTreeMap::new();
+    for migration in state.migrations().values().filter(|m| m.is_in_progress() && !rests(m)) {
+        for site in scopes_of(migration) {
+            if seen.insert((group_key(migration), site)) {
+                *count.entry(site).or_insert(0) += 1;
+            }
+        }
+    }
+    count
+}
+
+/// Whether a migration group is queued, its targets are schedulable, and all its nodes and links are below
+/// their limits.
+pub(crate) fn can_start(state: &State, members: &[Migration], limit: impl Fn(LimitScope<'_>) -> u32) -> bool {
+    let busy = in_progress(state);
+    let place = |site: LimitScope<'_>| busy.get(&site).copied().unwrap_or(0) < limit(site);
+    let open = |node: &NodeName| state.node(node).is_some_and(|node| node.is_schedulable());
+    members.iter().all(|m| m.phase == MigrationPhase::Requested && open(&m.target))
+        && limit_scopes(members).into_iter().all(place)
+}
+
+/// Whether a migration group whose pre-copy doesn't converge may be forced to freeze.
+pub(crate) fn may_be_forced<'a>(state: &State, members: impl IntoIterator<Item = &'a Migration>) -> bool {
+    let heard = |node: &NodeName| state.node(node).is_some_and(|node| node.liveness == Liveness::Ready);
+    let forcible = |params: &MigrationParams| match params.on_timeout {
+        OnTimeout::Cancel => false,
+        OnTimeout::Force | OnTimeout::PostCopy => true,
+    };
+    members.into_iter().all(|m| {
+        let copying = MigrationPhase::Prepared <= m.phase && m.phase <= MigrationPhase::Converged;
+        copying && !m.forced && forcible(&m.params) && heard(&m.source)
+    })
+}
+
+/// Maximum number of attempts by a drain to migrate a task. Each attempt may freeze the task briefly.
+const DRAIN_ATTEMPTS_MAX: usize = 3;
+
+/// Returns a refusal if the current drain has used up its attempts to migrate the task.
+pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refusal> {
+    let node = state.node(task.node.as_ref()?).filter(|node| node.draining)?;
+    let by_drain = |m: &&Migration| {
+        m.task == task.id && m.source == node.name && m.reason.starts_with(DRAIN_REASON_PREFIX)
+    };
+    let failed = |m: &&Migration| {
+        m.phase == MigrationPhase::Aborted
+            && m.history.first().is_some_and(|begun| begun.at_ms >= node.draining_since_ms)
+    };
+    let failed: Vec<&Migration> = state.migrations().values().filter(by_drain).filter(failed).collect();
+    let last = failed.last().filter(|_| failed.len() >= DRAIN_ATTEMPTS_MAX)?;
+    let failure = last.failure.as_deref().unwrap_or_default().lines().next().unwrap_or_default().to_owned();
+    Some(Refusal::DrainRetriesExhausted {
+        task: task.id.clone(),
+        node: node.name.clone(),
+        tries: failed.len(),
+        failure,
+    })
+}
+
+/// A migration of the task that was aborted after `since_ms`, if any.
+pub(crate) fn failed_since(state: &State, task: &TaskId, since_ms: u64) -> Option<MigrationId> {
+    let failed = |m: &&Migration| m.task == *task && m.phase == MigrationPhase::Aborted;
+    let later = |m: &&Migration| m.history.last().is_some_and(|end| end.at_ms > since_ms);
+    state.migrations().values().filter(failed).find(later).map(|m| m.id)
+}

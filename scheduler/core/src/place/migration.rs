@@ -1,0 +1,207 @@
+//! Decides whether a running task can migrate, and to which node.
+
+use super::params::migration_params;
+use super::waiting::reason;
+use super::{ClusterSnapshot, Constraints, Horizon, Ranking, RestoreRequirements, TaskRequirements};
+use crate::checkpoints::in_progress;
+use crate::refusal::{PlacementBlocker, Refusal};
+use crate::state::State;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::migration::MigrationParams;
+use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, WorkloadKind};
+use dray_model::validate::policy_violations;
+use dray_model::{DesiredState, Liveness, Node, Task, TaskPhase};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A validated migration that can start now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FeasibleMigration {
+    pub source: NodeName,
+    pub target: NodeName,
+    pub params: MigrationParams,
+}
+
+/// A request to migrate one task.
+#[derive(Debug, Clone, Copy)]
+pub struct MigrationRequest<'a> {
+    pub task: &'a TaskId,
+    /// The target node. `None` selects the best node.
+    pub target: Option<&'a NodeName>,
+    /// Overrides of the workload's migration policy.
+    pub overrides: &'a MigrationOverrides,
+}
+
+/// Checks whether a task can migrate now, to the requested node or to the best one.
+///
+/// # Errors
+/// The first blocker found.
+pub fn check_migration(state: &State, request: MigrationRequest<'_>) -> Result<FeasibleMigration, Refusal> {
+    check_migration_in(&ClusterSnapshot::new(state), request)
+}
+
+/// Like [`check_migration`], but takes measured load and planned reservations into account.
+///
+/// # Errors
+/// The first blocker found.
+pub fn check_migration_in(
+    snapshot: &ClusterSnapshot<'_>,
+    request: MigrationRequest<'_>,
+) -> Result<FeasibleMigration, Refusal> {
+    let (constraints, policy, source) = migration_constraints(snapshot, request)?;
+    let target = match request.target {
+        Some(target) => check_target(snapshot, request.task, &constraints, target)?,
+        None => choose_target(snapshot, request.task, constraints)?,
+    };
+    let params = migration_params(&policy, &source.info.capabilities, &target.info.capabilities);
+    Ok(FeasibleMigration { source: source.name.clone(), target: target.name.clone(), params })
+}
+
+/// Returns the constraints on a task's target node, its effective migration policy, and its source node.
+///
+/// # Errors
+/// The reason why the task can't migrate to any node.
+pub(crate) fn migration_constraints<'a>(
+    snapshot: &ClusterSnapshot<'a>,
+    request: MigrationRequest<'_>,
+) -> Result<(Constraints, MigrationPolicy, &'a Node), Refusal> {
+    let (state, id) = (snapshot.state(), request.task);
+    let unknown = || Refusal::UnknownTask { task: id.clone() };
+    let task = state.task(id).ok_or_else(unknown)?;
+    let policy = policy(state, request)?;
+    let source = check_task(state, task, &policy)?;
+    let template = state.template(&id.workload, task.revision).ok_or_else(unknown)?;
+    let carried = RestoreRequirements {
+        source: source.info.capabilities.clone(),
+        precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
+    };
+    let mut constraints = Constraints::new(
+        snapshot,
+        &id.workload,
+        TaskRequirements::to_migrate(state, task, template, carried),
+    );
+    constraints.demand = snapshot.demand(task);
+    Ok((constraints, policy, source))
+}
+
+/// How target nodes are selected for a set of migrations.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TargetSelection<'a> {
+    /// All tasks migrate to the given node.
+    Node(&'a NodeName),
+    /// Each task migrates to the node already chosen for it.
+    Chosen(&'a BTreeMap<TaskId, NodeName>),
+    /// Each task migrates to the best available node.
+    Best,
+}
+
+/// Checks that all `tasks` can migrate together to the selected targets.
+///
+/// # Errors
+/// The first blocker found.
+pub(crate) fn check_migrations(
+    mut snapshot: ClusterSnapshot<'_>,
+    tasks: &BTreeSet<TaskId>,
+    overrides: &MigrationOverrides,
+    selection: TargetSelection<'_>,
+) -> Result<Vec<(TaskId, FeasibleMigration)>, Refusal> {
+    let check = |task: &TaskId| {
+        let target = match selection {
+            TargetSelection::Node(target) => Some(target),
+            TargetSelection::Chosen(chosen) => chosen.get(task),
+            TargetSelection::Best => None,
+        };
+        let way = check_migration_in(&snapshot, MigrationRequest { task, target, overrides })?;
+        if let (TargetSelection::Chosen(_), None) = (selection, target) {
+            return Err(Refusal::Stale { what: format!("no node can run {task}") });
+        }
+        snapshot.state().task(task).inspect(|task| snapshot.migrate(task, &way.target));
+        Ok((task.clone(), way))
+    };
+    tasks.iter().map(check).collect()
+}
+
+/// Chooses the best target node for each task. Returns an empty map unless all tasks can migrate.
+pub fn choose_targets(
+    snapshot: ClusterSnapshot<'_>,
+    tasks: &BTreeSet<TaskId>,
+    overrides: &MigrationOverrides,
+) -> BTreeMap<TaskId, NodeName> {
+    let ways = check_migrations(snapshot, tasks, overrides, TargetSelection::Best).unwrap_or_default();
+    ways.into_iter().map(|(task, way)| (task, way.target)).collect()
+}
+
+/// Returns the workload's migration policy with the request's overrides applied.
+fn policy(state: &State, request: MigrationRequest<'_>) -> Result<MigrationPolicy, Refusal> {
+    let unknown = || Refusal::UnknownTask { task: request.task.clone() };
+    let workload = state.workload(&request.task.workload).ok_or_else(unknown)?;
+    let mut policy = workload.spec.migration.with(request.overrides);
+    if workload.spec.kind == WorkloadKind::Daemon {
+        policy.mode = MigrationMode::Never;
+    }
+    let violations = policy_violations("policy.", &policy);
+    if violations.is_empty() { Ok(policy) } else { Err(Refusal::Invalid { violations }) }
+}
+
+/// Checks that a task and its source node are in a state that allows migration.
+fn check_task<'a>(state: &'a State, task: &Task, policy: &MigrationPolicy) -> Result<&'a Node, Refusal> {
+    let id = || task.id.clone();
+    if policy.mode == MigrationMode::Never {
+        return Err(Refusal::NotMigratable { task: id() });
+    }
+    let Some(source) = &task.node else {
+        return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
+    };
+    if task.desired == DesiredState::Stop {
+        return Err(Refusal::Stopping { task: id() });
+    }
+    if task.paused {
+        return Err(Refusal::Paused { task: id() });
+    }
+    if let Some(migration) = task.migration {
+        return Err(Refusal::AlreadyMigrating { task: id(), migration });
+    }
+    if let Some(taking) = in_progress(state, &task.id) {
+        return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
+    }
+    let source = check_source(state, task, source)?;
+    if task.observed.phase != TaskPhase::Running {
+        return Err(Refusal::NotRunning { task: id(), phase: task.observed.phase });
+    }
+    Ok(source)
+}
+
+fn check_source<'a>(state: &'a State, task: &Task, source: &NodeName) -> Result<&'a Node, Refusal> {
+    let node = state.node(source).ok_or_else(|| Refusal::UnknownNode { node: source.clone() })?;
+    let blocker = match node.liveness {
+        Liveness::Lost => PlacementBlocker::Lost,
+        Liveness::Ready if node.info.capabilities.criu.is_empty() => PlacementBlocker::NoCriu,
+        Liveness::Ready => return Ok(node),
+    };
+    Err(Refusal::SourceUnfit { task: task.id.clone(), node: source.clone(), problem: blocker })
+}
+
+fn check_target<'a>(
+    snapshot: &ClusterSnapshot<'a>,
+    task: &TaskId,
+    constraints: &Constraints,
+    target: &NodeName,
+) -> Result<&'a Node, Refusal> {
+    let node = snapshot.state().node(target).ok_or_else(|| Refusal::UnknownNode { node: target.clone() })?;
+    if constraints.needs.source_node.as_ref() == Some(target) {
+        return Err(Refusal::AlreadyOnNode { task: task.clone(), node: target.clone() });
+    }
+    let unfit = |blocker| Refusal::TargetUnfit { task: task.clone(), node: target.clone(), problem: blocker };
+    constraints.check(snapshot, node, Horizon::Now).map_err(unfit)?;
+    Ok(node)
+}
+
+/// Chooses the best node other than the task's current one.
+fn choose_target<'a>(
+    snapshot: &ClusterSnapshot<'a>,
+    task: &TaskId,
+    constraints: Constraints,
+) -> Result<&'a Node, Refusal> {
+    let ranking = Ranking::new(snapshot, constraints);
+    let best = ranking.nodes().next();
+    best.ok_or_else(|| Refusal::NoTarget { task: task.clone(), tally: ranking.tally().to_string() })
+}

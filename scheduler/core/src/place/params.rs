@@ -1,0 +1,161 @@
+//! Derives the parameters of a migration from the task's policy and the capabilities of both nodes.
+
+use super::RestoreRequirements;
+use crate::refusal::PlacementBlocker;
+use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_model::node::{Capabilities, is_older};
+use dray_model::spec::{MigrationMode, MigrationPolicy, OnTimeout};
+use std::time::Duration;
+
+/// Returns the parameters for migrating a task between nodes with the given capabilities.
+pub(super) fn migration_params(
+    policy: &MigrationPolicy,
+    source: &Capabilities,
+    target: &Capabilities,
+) -> MigrationParams {
+    let engine = match policy.mode {
+        MigrationMode::StopCopy | MigrationMode::Never => TrackingEngine::None,
+        MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::PostCopy => best_engine(source, target),
+    };
+    MigrationParams {
+        mode: policy.mode,
+        engine,
+        downtime_budget_ms: millis(policy.downtime_budget),
+        timeout_ms: millis(policy.timeout),
+        on_timeout: policy.on_timeout,
+        bandwidth_bytes_per_s: policy.bandwidth.map(|bytes| bytes.0),
+        verify: policy.verify,
+    }
+}
+
+/// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself. Mode `never`
+/// doesn't prevent a checkpoint, and post-copy is never used.
+pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -> MigrationParams {
+    let mode = match policy.mode {
+        MigrationMode::Never | MigrationMode::Auto => MigrationMode::Auto,
+        MigrationMode::PreCopy | MigrationMode::PostCopy => MigrationMode::PreCopy,
+        MigrationMode::StopCopy => MigrationMode::StopCopy,
+    };
+    let on_timeout = match policy.on_timeout {
+        OnTimeout::Cancel => OnTimeout::Cancel,
+        OnTimeout::Force | OnTimeout::PostCopy => OnTimeout::Force,
+    };
+    migration_params(&MigrationPolicy { mode, on_timeout, ..policy.clone() }, node, node)
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the best dirty page tracking engine that both nodes support.
+pub(crate) fn best_engine(source: &Capabilities, target: &Capabilities) -> TrackingEngine {
+    source.engines.intersection(&target.engines).max().copied().unwrap_or_default()
+}
+
+/// Checks that a node can restore a task that was dumped on another node.
+///
+/// # Errors
+/// The first capability that the target lacks.
+pub(super) fn check_target(
+    carried: &RestoreRequirements,
+    target: &Capabilities,
+) -> Result<(), PlacementBlocker> {
+    let source = &carried.source;
+    if target.criu.is_empty() {
+        return Err(PlacementBlocker::NoCriu);
+    }
+    if is_older(&target.criu, &source.criu) {
+        return Err(PlacementBlocker::OlderCriu { has: target.criu.clone(), needs: source.criu.clone() });
+    }
+    let mut lacks = source.cpu_features.missing_on(&target.cpu_features);
+    lacks.truncate(LISTED_FEATURES_MAX);
+    if !lacks.is_empty() {
+        return Err(PlacementBlocker::CpuFeatures { lacks: lacks.join(", ") });
+    }
+    if carried.precopy && best_engine(source, target) == TrackingEngine::None {
+        return Err(PlacementBlocker::NoDirtyTracking);
+    }
+    Ok(())
+}
+
+/// Maximum number of missing CPU features listed in a blocker.
+const LISTED_FEATURES_MAX: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::CpuFeatures;
+
+    fn node(criu: &str, engines: &[TrackingEngine], features: &[&str]) -> Capabilities {
+        Capabilities {
+            criu: criu.into(),
+            engines: engines.iter().copied().collect(),
+            cpu_features: CpuFeatures {
+                flags: features.iter().map(|f| (*f).to_owned()).collect(),
+                xsave_bytes: 0,
+            },
+            ..Capabilities::default()
+        }
+    }
+
+    #[test]
+    fn picks_best_common_engine_unless_stop_copy() {
+        use TrackingEngine::{None, SoftDirty, WriteProtect};
+        let both = node("4.2.1", &[SoftDirty, WriteProtect], &[]);
+        let old = node("4.2.1", &[SoftDirty], &[]);
+        let bare = node("4.2.1", &[], &[]);
+        let auto = MigrationPolicy::default();
+        let stop = MigrationPolicy { mode: MigrationMode::StopCopy, ..auto.clone() };
+        for (policy, source, target, engine) in [
+            (&auto, &both, &both, WriteProtect),
+            (&auto, &both, &old, SoftDirty),
+            (&auto, &old, &bare, None),
+            (&stop, &both, &both, None),
+        ] {
+            assert_eq!(migration_params(policy, source, target).engine, engine);
+        }
+    }
+
+    #[test]
+    fn checkpoint_ignores_never_and_postcopy() {
+        let node = node("4.2.1", &[TrackingEngine::WriteProtect], &[]);
+        for (mode, taken, engine) in [
+            (MigrationMode::Never, MigrationMode::Auto, TrackingEngine::WriteProtect),
+            (MigrationMode::PostCopy, MigrationMode::PreCopy, TrackingEngine::WriteProtect),
+            (MigrationMode::StopCopy, MigrationMode::StopCopy, TrackingEngine::None),
+        ] {
+            let policy =
+                MigrationPolicy { mode, on_timeout: OnTimeout::PostCopy, ..MigrationPolicy::default() };
+            let params = checkpoint_params(&policy, &node);
+            assert_eq!((params.mode, params.engine, params.on_timeout), (taken, engine, OnTimeout::Force));
+            assert!(!params.is_postcopy());
+        }
+    }
+
+    #[test]
+    fn blocker_names_missing_capability() {
+        let check = |source: &Capabilities, target: &Capabilities, precopy| {
+            let carried = RestoreRequirements { source: source.clone(), precopy };
+            check_target(&carried, target).map_err(|blocker| blocker.to_string())
+        };
+        let source = node("4.2.1", &[], &["avx", "avx512f", "sse"]);
+        let refused = |text: &str| Err(text.to_owned());
+        assert_eq!(check(&source, &source, false), Ok(()));
+        assert_eq!(check(&source, &node("4.10", &[], &[]), false), Ok(()));
+        assert_eq!(check(&source, &node("", &[], &[]), false), refused("it has no working CRIU"));
+        assert_eq!(
+            check(&source, &node("4.1.2", &[], &[]), false),
+            refused("its CRIU 4.1.2 is older than the source's 4.2.1")
+        );
+        assert_eq!(
+            check(&source, &node("4.2.1", &[], &["sse"]), false),
+            refused("its processors lack avx, avx512f, which the source's have")
+        );
+        assert_eq!(
+            check(&source, &source, true),
+            refused(
+                "it and the source can't find changed pages in the same way, which `mode: precopy` needs"
+            )
+        );
+    }
+}

@@ -1,0 +1,223 @@
+//! A projection of the cluster after all steps planned so far.
+//!
+//! A migrating task reserves capacity on both source and target, because the migration may be aborted. Its
+//! load counts only on the target.
+
+use crate::load::{ClusterLoad, Demand, NodeLoad};
+use crate::state::{NodeAllocation, Reservation, ResourceClaim, State, disk};
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::resources::ResourceAmounts;
+use dray_model::spec::WorkloadKind;
+use dray_model::{DesiredState, MigrationPhase, Node, Task};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The cluster state and measured load, with the changes planned so far applied on top.
+#[derive(Debug, Clone)]
+pub struct ClusterSnapshot<'a> {
+    state: &'a State,
+    loads: &'a ClusterLoad,
+    silent: Option<&'a BTreeSet<NodeName>>,
+    /// Reservations that the plan adds to each node.
+    arriving: BTreeMap<NodeName, NodeAllocation>,
+    /// Reservations about to leave each node, through the plan or an in-progress migration.
+    leaving: BTreeMap<NodeName, NodeAllocation>,
+    /// Node loads that the plan has changed.
+    changed_loads: BTreeMap<NodeName, NodeLoad>,
+    /// Workloads for which the plan reserves capacity that isn't in the Raft log yet.
+    pub(super) held: BTreeSet<WorkloadName>,
+    has_removed_stopping: bool,
+}
+
+/// Whether a capacity query still counts tasks that are about to leave a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Horizon {
+    Now,
+    AfterDepartures,
+}
+
+impl<'a> ClusterSnapshot<'a> {
+    /// Creates a snapshot with no planned changes and no usage metrics.
+    pub fn new(state: &'a State) -> ClusterSnapshot<'a> {
+        static UNKNOWN: ClusterLoad =
+            ClusterLoad { nodes: BTreeMap::new(), tasks: Vec::new(), last_migration: None };
+        ClusterSnapshot::with_loads(state, &UNKNOWN)
+    }
+
+    /// Creates a snapshot with measured loads and no planned changes.
+    pub fn with_loads(state: &'a State, loads: &'a ClusterLoad) -> ClusterSnapshot<'a> {
+        let mut leaving = BTreeMap::<_, NodeAllocation>::new();
+        for migration in state.migrations().values().filter(|m| m.is_undecided()) {
+            if let Some(task) = state.task(&migration.task) {
+                leaving.entry(migration.source.clone()).or_default().add(state.claim(task));
+            }
+        }
+        let mut snapshot = ClusterSnapshot {
+            state,
+            loads,
+            silent: None,
+            arriving: BTreeMap::new(),
+            leaving,
+            changed_loads: BTreeMap::new(),
+            held: BTreeSet::new(),
+            has_removed_stopping: false,
+        };
+        // The loads may be a few seconds old, so account for migrations started since.
+        let later = state
+            .migrations()
+            .values()
+            .rev()
+            .take_while(|m| !loads.tasks.is_empty() && Some(m.id) > loads.last_migration);
+        for migration in later.filter(|m| m.phase != MigrationPhase::Aborted) {
+            if let Some(measured) = loads.task(&migration.task) {
+                snapshot.update_load(&migration.source, |load| load.without(&measured.demand));
+                snapshot.update_load(&migration.target, |load| load.with(&measured.demand));
+            }
+        }
+        snapshot
+    }
+
+    /// Sets the nodes whose heartbeats the leader is currently missing.
+    #[must_use]
+    pub(crate) fn with_silent(self, silent: &'a BTreeSet<NodeName>) -> ClusterSnapshot<'a> {
+        ClusterSnapshot { silent: Some(silent), ..self }
+    }
+
+    /// Returns the cluster state without planned changes.
+    pub fn state(&self) -> &'a State {
+        self.state
+    }
+
+    /// Returns the measured loads without planned changes.
+    pub(crate) fn loads(&self) -> &'a ClusterLoad {
+        self.loads
+    }
+
+    pub(super) fn is_silent(&self, node: &NodeName) -> bool {
+        self.silent.is_some_and(|silent| silent.contains(node))
+    }
+
+    /// Plans a task's arrival on a node.
+    pub(crate) fn add(&mut self, node: &NodeName, claim: ResourceClaim<'_>, demand: &Demand) {
+        self.arriving.entry(node.clone()).or_default().add(claim);
+        self.update_load(node, |load| load.with(demand));
+    }
+
+    /// Plans a task's departure from its node.
+    pub(crate) fn remove(&mut self, task: &Task) {
+        let Some(node) = &task.node else { return };
+        self.leaving.entry(node.clone()).or_default().add(self.state.claim(task));
+        if let Some(measured) = self.loads.task(&task.id) {
+            self.update_load(node, |load| load.without(&measured.demand));
+        }
+    }
+
+    /// Plans a migration.
+    pub(crate) fn migrate(&mut self, task: &Task, target: &NodeName) {
+        let claim = ResourceClaim { amounts: self.state.needs(&task.id), ..self.state.claim(task) };
+        self.add(target, claim, &self.demand(task));
+        self.remove(task);
+    }
+
+    /// Counts all stopping tasks as leaving their nodes. Idempotent.
+    pub(crate) fn remove_stopping(&mut self) {
+        if std::mem::replace(&mut self.has_removed_stopping, true) {
+            return;
+        }
+        let state = self.state;
+        let tasks = state.unsettled().flat_map(|workload| state.tasks_of(&workload.name));
+        let stops = |task: &&Task| {
+            task.desired == DesiredState::Stop && !state.is_vacant(task) && !state.has_exited(task)
+        };
+        tasks.filter(stops).for_each(|task| self.remove(task));
+    }
+
+    /// Reserves disk space on a node for a volume replica.
+    pub(crate) fn reserve_disk(&mut self, node: &NodeName, bytes: u64) {
+        let amounts = &mut self.arriving.entry(node.clone()).or_default().reserved.amounts;
+        *amounts = amounts.plus(disk(bytes));
+    }
+
+    fn update_load(&mut self, node: &NodeName, change: impl FnOnce(NodeLoad) -> NodeLoad) {
+        if let Some(load) = self.load(node).copied() {
+            self.changed_loads.insert(node.clone(), change(load));
+        }
+    }
+
+    /// Returns a node's projected load, or `None` if the node has no recent metrics.
+    pub fn load(&self, node: &NodeName) -> Option<&NodeLoad> {
+        self.changed_loads.get(node).or_else(|| self.loads.nodes.get(node))
+    }
+
+    /// Returns the projected node loads that differ from the measured ones.
+    pub(crate) fn into_changed_loads(self) -> BTreeMap<NodeName, NodeLoad> {
+        self.changed_loads
+    }
+
+    /// Returns a task's measured demand, or its resource requests if it has no metrics.
+    pub(crate) fn demand(&self, task: &Task) -> Demand {
+        let guess = || Demand::steady(Reservation::of_requests(self.state.claim(task).amounts).weight);
+        self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
+    }
+
+    /// Returns the nodes that tasks are about to leave.
+    pub(crate) fn nodes_with_departures(&self) -> impl Iterator<Item = &'a Node> {
+        self.leaving.keys().filter_map(|name| self.state.node(name))
+    }
+
+    /// Returns a node's unreserved resources.
+    pub(crate) fn free(&self, node: &Node, when: Horizon) -> ResourceAmounts {
+        node.info.allocatable().minus(self.reserved(&node.name, when).amounts)
+    }
+
+    /// Returns a node's reserved resources.
+    pub(crate) fn reserved(&self, node: &NodeName, when: Horizon) -> Reservation {
+        let [present, arriving, leaving] = self.parts(node, when, |part| part.reserved);
+        present.plus(arriving).minus(leaving)
+    }
+
+    /// Returns the free amount of a counted resource on a node.
+    pub(super) fn free_count(&self, node: &Node, resource: &str, when: Horizon) -> u64 {
+        let offered = node.info.capabilities.counted.get(resource).copied().unwrap_or(0);
+        offered.saturating_sub(self.sum(&node.name, when, |part| part.counted.get(resource).copied()))
+    }
+
+    /// Counts a workload's tasks on a node.
+    pub(crate) fn count(&self, node: &NodeName, workload: &WorkloadName, when: Horizon) -> u64 {
+        self.sum(node, when, |part| part.workloads.get(workload).copied())
+    }
+
+    /// Returns the workloads that have a task on a node after all departures. May contain duplicates.
+    pub(crate) fn workloads_on(&self, node: &NodeName) -> impl Iterator<Item = &WorkloadName> {
+        let parts = [self.state.usage(node)].into_iter().chain(self.arriving.get(node));
+        parts
+            .flat_map(|part| part.workloads.keys())
+            .filter(|name| self.count(node, name, Horizon::AfterDepartures) > 0)
+    }
+
+    /// Whether the plan adds a task of a workload to any node.
+    pub(super) fn adds(&self, workload: &WorkloadName) -> bool {
+        self.arriving.values().any(|part| part.workloads.contains_key(workload))
+    }
+
+    /// Whether a node runs any task other than daemon tasks.
+    pub(crate) fn is_in_use(&self, node: &NodeName) -> bool {
+        let workloads = self.workloads_on(node).filter_map(|name| self.state.workload(name));
+        workloads.into_iter().any(|workload| workload.spec.kind != WorkloadKind::Daemon)
+    }
+
+    fn sum(&self, node: &NodeName, when: Horizon, count: impl Fn(&NodeAllocation) -> Option<u64>) -> u64 {
+        let [present, arriving, leaving] = self.parts(node, when, |part| count(part).unwrap_or(0));
+        present.saturating_add(arriving).saturating_sub(leaving)
+    }
+
+    fn parts<T: Default>(
+        &self,
+        node: &NodeName,
+        when: Horizon,
+        read: impl Fn(&NodeAllocation) -> T,
+    ) -> [T; 3] {
+        let leaving = self.leaving.get(node).filter(|_| when == Horizon::AfterDepartures);
+        [Some(self.state.usage(node)), self.arriving.get(node), leaving]
+            .map(|part| part.map(&read).unwrap_or_default())
+    }
+}

@@ -1,0 +1,181 @@
+//! Plans volume replication for consistency groups: places required replicas, removes unneeded ones, reports
+//! replication lag, and fails tasks over to replicas. An idle group leaves its node the same way: it is
+//! replicated, and the replica is promoted.
+
+use super::{Plan, PlannerConfig};
+use crate::command::Op;
+use crate::place::{ClusterSnapshot, Horizon};
+use crate::replication::VolumeGroup;
+use crate::state::State;
+use dray_model::ids::NodeName;
+use dray_model::spec::NodeLossPolicy;
+use dray_model::{Liveness, Node};
+use std::collections::BTreeMap;
+
+/// Fails tasks on lost nodes over to their volume replicas. With `onNodeLoss: restart`, failover doesn't wait
+/// for the node to return.
+pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
+    let lost =
+        state.nodes().values().filter(|node| node.liveness == Liveness::Lost && !state.is_removable(node));
+    for node in lost {
+        // Includes tasks that are no longer assigned to the node but wait for it because it holds their
+        // volumes.
+        let slots = state.volumes().on_node(&node.name).filter(|volume| !volume.id.is_detached());
+        for task in slots.filter_map(|volume| state.task(&volume.id.task)) {
+            let chosen = state.workload(&task.id.workload).and_then(|workload| workload.spec.on_node_loss);
+            let is_due =
+                chosen == Some(NodeLossPolicy::Restart) || is_past_failover_delay(node, now_ms, config);
+            if is_due && state.is_waiting(task) && state.can_fail_over(&task.id) {
+                plan.push_for(
+                    &task.id,
+                    Op::FailOver { task: task.id.clone() },
+                    format!("{} is lost", node.name),
+                );
+            }
+        }
+    }
+}
+
+pub(super) fn plan_replication(
+    snapshot: &mut ClusterSnapshot<'_>,
+    now_ms: u64,
+    config: &PlannerConfig,
+    plan: &mut Plan,
+) {
+    let state = snapshot.state();
+    let mut planner = ReplicaPlanner { state, snapshot, now_ms, config, plan, counts: None };
+    // While a primary's node is lost, leave its replicas untouched: they may be the only remaining data.
+    for group in VolumeGroup::all(state).filter(|group| state.is_ready(&group.first().node)) {
+        planner.plan_replica(&group);
+    }
+}
+
+fn is_past_failover_delay(node: &Node, now_ms: u64, config: &PlannerConfig) -> bool {
+    node.liveness == Liveness::Lost && now_ms.saturating_sub(node.since_ms) >= config.failover_delay_ms
+}
+
+struct ReplicaPlanner<'a, 'p> {
+    state: &'a State,
+    snapshot: &'p mut ClusterSnapshot<'a>,
+    now_ms: u64,
+    config: &'p PlannerConfig,
+    plan: &'p mut Plan,
+    /// Number of volume replicas on each node, including planned ones. Computed lazily.
+    counts: Option<BTreeMap<&'a NodeName, usize>>,
+}
+
+impl<'a> ReplicaPlanner<'a, '_> {
+    fn plan_replica(&mut self, group: &VolumeGroup<'a>) {
+        let id = &group.first().id;
+        let workload = self.state.workload(&id.task.workload);
+        // After a workload is deleted, a volume's replica is kept as long as the volume.
+        let has_no_workload = !id.is_detached() && workload.is_none();
+        let is_being_deleted = workload.is_some_and(|workload| workload.deleting);
+        if is_being_deleted || (group.must_leave() && group.is_idle() && self.plan_idle_migration(group)) {
+            return;
+        }
+        if group.policy().is_some() {
+            self.plan_required_replica(group);
+        } else if !has_no_workload && (group.has_replicas() || group.first().replication_error.is_some()) {
+            self.push(group, Op::StopReplication { id: id.clone() }, "replication is disabled");
+        }
+    }
+
+    /// Plans the next step of migrating an idle group to another node. Returns `false` if no node can hold
+    /// the group.
+    fn plan_idle_migration(&mut self, group: &VolumeGroup<'a>) -> bool {
+        let id = group.first().id.clone();
+        let reason = format!("migrating the volume off {}", group.first().node);
+        if !self.target(group).is_some_and(|node| group.may_move_to(node)) {
+            let Some(node) = self.choose(group, |node| group.may_move_to(node)) else { return false };
+            self.push(group, Op::StartReplication { id, node }, reason);
+        } else if group.is_in_sync() {
+            self.push(group, Op::PromoteReplica { id }, reason);
+        }
+        true
+    }
+
+    /// Keeps a replica on a usable node, and records an error if the replica is missing or lags too far
+    /// behind.
+    fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
+        let (id, target) = (group.first().id.clone(), self.target(group));
+        let is_usable = |node: &Node| {
+            !is_past_failover_delay(node, self.now_ms, self.config)
+                && !node.disk_pressure
+                && !node.draining
+                && group.fits(node)
+        };
+        if !target.is_some_and(is_usable)
+            && let Some(node) = self.choose(group, |node| node.is_schedulable() && group.fits(node))
+        {
+            let reason = match target {
+                Some(old) => format!("{} is lost, draining or low on disk space", old.name),
+                None => "the volume needs a replica".into(),
+            };
+            return self.push(group, Op::StartReplication { id, node }, reason);
+        }
+        if group.first().replication_error.is_none()
+            && let Some(reason) = self.problem(group)
+        {
+            self.push(
+                group,
+                Op::RecordReplicationError { id, reason },
+                "the volume replica is missing or lagging",
+            );
+        }
+    }
+
+    /// Returns a replication problem that is visible in the cluster state. Transfer errors are reported by
+    /// the agents instead.
+    fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
+        let Some(target) = self.target(group) else {
+            return Some("no other schedulable node has enough disk space for a replica".into());
+        };
+        let lag = VolumeGroup::lag(group.complete_replica()?, self.now_ms);
+        (lag > group.policy()?.max_lag).then(|| match target.liveness {
+            Liveness::Lost => format!("{} is lost", target.name),
+            Liveness::Ready => format!(
+                "no snapshot has reached {} within maxLag: the transfer is too slow, or the task is starting or migrating",
+                target.name
+            ),
+        })
+    }
+
+    fn push(&mut self, group: &VolumeGroup<'a>, op: Op, reason: impl Into<String>) {
+        self.plan.push_for(&group.first().id.task, op, reason);
+    }
+
+    fn target(&self, group: &VolumeGroup<'a>) -> Option<&'a Node> {
+        self.state.node(group.replica_node()?)
+    }
+
+    /// Chooses the node for a replica. Prefers nodes that could run the task, then those with a partial
+    /// replica, then those with the fewest replicas.
+    fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
+        let state = self.state;
+        let counts = self.counts.get_or_insert_with(|| count_replicas(state));
+        let has_capacity = |node: &Node| {
+            self.snapshot.free(node, Horizon::Now).disk_bytes >= group.bytes_needed_on(&node.name)
+        };
+        let others = state
+            .nodes()
+            .values()
+            .filter(|node| node.name != group.first().node && is_eligible(node) && has_capacity(node));
+        let best = others.min_by_key(|node| {
+            let has_part =
+                group.volumes().flat_map(|volume| volume.replicas()).any(|one| one.node == node.name);
+            (!group.suits(node), !has_part, counts.get(&node.name).copied().unwrap_or(0), &node.name)
+        })?;
+        *counts.entry(&best.name).or_default() += group.volumes().count();
+        self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));
+        Some(best.name.clone())
+    }
+}
+
+fn count_replicas(state: &State) -> BTreeMap<&NodeName, usize> {
+    let mut counts = BTreeMap::new();
+    for copy in state.volumes().records().values().filter_map(|volume| volume.replica.as_ref()) {
+        *counts.entry(&copy.node).or_default() += 1;
+    }
+    counts
+}

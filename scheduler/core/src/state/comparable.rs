@@ -1,0 +1,22 @@
+//! Strips human-readable text from the state, so that Raft replicas can be compared.
+//!
+//! Replicas running different versions may word the same message differently. That must not count as
+//! divergence, because no decision depends on the text.
+
+use super::{EventLog, StateTables};
+
+impl StateTables {
+    /// Returns the tables without events, messages and cached replies, leaving only the data that decisions
+    /// depend on.
+    pub(crate) fn without_messages(self) -> StateTables {
+        let mut tables = self;
+        tables.events = EventLog::default();
+        tables.requests.clear_replies();
+        tables.tasks.values_mut().for_each(|task| task.observed.message.clear());
+        tables.migrations.clear_failure_messages();
+        for checkpoint in tables.checkpoints.values_mut() {
+            checkpoint.failure = checkpoint.failure.take().map(|_| String::new());
+        }
+        tables
+    }
+}

@@ -1,0 +1,142 @@
+//! Index of the keepers of each image and checkpoint: the nodes that store it for redundancy, so that it
+//! survives the loss of a node.
+//!
+//! The index is derived from the tables and updated on every write. Keepers are chosen by rendezvous hashing:
+//! each node has a rank for each object, and the top-ranked nodes store it. Adding or removing a node
+//! therefore changes few assignments, and costs one comparison per object.
+
+use super::StateTables;
+use crate::hash::digest;
+use dray_model::ids::{CheckpointName, NodeName};
+use dray_model::image::Image;
+use dray_model::{Checkpoint, CheckpointPhase, Liveness, Node};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Number of nodes that store each image, if the cluster has that many.
+pub const IMAGE_COPIES: usize = 3;
+
+/// Number of nodes that store each checkpoint, if the cluster has that many.
+pub const CHECKPOINT_COPIES: usize = 2;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct KeeperIndex {
+    images: BTreeMap<String, Vec<NodeName>>,
+    checkpoints: BTreeMap<CheckpointName, Vec<NodeName>>,
+}
+
+impl KeeperIndex {
+    pub(super) fn of(tables: &StateTables) -> KeeperIndex {
+        let images = tables.images.values().map(|i| (i.reference.clone(), image_keepers(&tables.nodes, i)));
+        let checkpoints =
+            tables.checkpoints.values().map(|c| (c.name.clone(), checkpoint_keepers(&tables.nodes, c)));
+        KeeperIndex { images: images.collect(), checkpoints: checkpoints.collect() }
+    }
+
+    pub(super) fn of_image(&self, reference: &str) -> &[NodeName] {
+        self.images.get(reference).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    pub(super) fn of_checkpoint(&self, name: &CheckpointName) -> &[NodeName] {
+        self.checkpoints.get(name).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Updates an image's keepers after the image was written to or removed from the tables.
+    pub(super) fn update_image(&mut self, tables: &StateTables, reference: &str) {
+        match tables.images.get(reference) {
+            Some(image) => self.images.insert(reference.to_owned(), image_keepers(&tables.nodes, image)),
+            None => self.images.remove(reference),
+        };
+    }
+
+    /// Updates a checkpoint's keepers after the checkpoint was written to or removed from the tables.
+    pub(super) fn update_checkpoint(&mut self, tables: &StateTables, name: &CheckpointName) {
+        match tables.checkpoints.get(name) {
+            Some(checkpoint) => {
+                self.checkpoints.insert(name.clone(), checkpoint_keepers(&tables.nodes, checkpoint))
+            }
+            None => self.checkpoints.remove(name),
+        };
+    }
+
+    /// Updates all keepers after a node became ready, was lost or was removed. Returns the nodes whose set of
+    /// images changed.
+    pub(super) fn update_node(&mut self, tables: &StateTables, name: &NodeName) -> BTreeSet<NodeName> {
+        let ready = tables.nodes.get(name).is_some_and(|node| node.liveness == Liveness::Ready);
+        let mut concerned = BTreeSet::new();
+        for (reference, share) in &mut self.images {
+            let Some(image) = tables.images.get(reference) else { continue };
+            let before = share.clone();
+            match ready {
+                true => insert_ranked(share, IMAGE_COPIES, name, |node| weight(&image.digest, node)),
+                false if share.contains(name) => *share = image_keepers(&tables.nodes, image),
+                false => {}
+            }
+            let changed = before.iter().filter(|node| !share.contains(node));
+            concerned.extend(changed.chain(share.iter().filter(|node| !before.contains(node))).cloned());
+        }
+        for (reference, share_of) in &mut self.checkpoints {
+            let Some(checkpoint) = tables.checkpoints.get(reference) else { continue };
+            match ready {
+                true if is_shared(checkpoint) => {
+                    insert_ranked(share_of, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
+                }
+                false if share_of.contains(name) => *share_of = checkpoint_keepers(&tables.nodes, checkpoint),
+                true | false => {}
+            }
+        }
+        concerned
+    }
+}
+
+/// Inserts a node into a ranked list, and truncates the list to `copies` entries.
+fn insert_ranked<R: Ord>(
+    best: &mut Vec<NodeName>,
+    copies: usize,
+    name: &NodeName,
+    rank: impl Fn(&NodeName) -> R,
+) {
+    if !best.contains(name) {
+        let at = best.partition_point(|other| rank(other) < rank(name));
+        best.insert(at, name.clone());
+        best.truncate(copies);
+    }
+}
+
+/// Returns the `copies` top-ranked ready nodes.
+fn top_ranked<R: Ord>(
+    nodes: &BTreeMap<NodeName, Node>,
+    copies: usize,
+    rank: impl Fn(&NodeName) -> R,
+) -> Vec<NodeName> {
+    let ready = nodes.values().filter(|node| node.liveness == Liveness::Ready);
+    let mut ranked: Vec<_> = ready.map(|node| (rank(&node.name), &node.name)).collect();
+    ranked.sort_unstable();
+    ranked.into_iter().take(copies).map(|(_, name)| name.clone()).collect()
+}
+
+fn weight(object: &str, node: &NodeName) -> u64 {
+    digest(format!("{object} {node}").as_bytes())
+}
+
+fn image_keepers(nodes: &BTreeMap<NodeName, Node>, image: &Image) -> Vec<NodeName> {
+    top_ranked(nodes, IMAGE_COPIES, |node| weight(&image.digest, node))
+}
+
+/// Returns a node's rank as keeper of a checkpoint. The node that took the checkpoint ranks first.
+fn rank(checkpoint: &Checkpoint, node: &NodeName) -> (bool, u64) {
+    (*node != checkpoint.node, weight(checkpoint.name.as_str(), node))
+}
+
+fn is_shared(checkpoint: &Checkpoint) -> bool {
+    checkpoint.phase == CheckpointPhase::Ready && !checkpoint.deleted
+}
+
+fn checkpoint_keepers(nodes: &BTreeMap<NodeName, Node>, checkpoint: &Checkpoint) -> Vec<NodeName> {
+    match checkpoint.phase {
+        CheckpointPhase::Taking => vec![checkpoint.node.clone()],
+        CheckpointPhase::Ready if is_shared(checkpoint) => {
+            top_ranked(nodes, CHECKPOINT_COPIES, |node| rank(checkpoint, node))
+        }
+        CheckpointPhase::Ready | CheckpointPhase::Failed => Vec::new(),
+    }
+}

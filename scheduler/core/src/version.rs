@@ -1,0 +1,47 @@
+//! The cluster version, which selects the rules that a cluster follows during a rolling upgrade.
+//!
+//! Every scheduler applies every log entry and must reach the same state, regardless of its release. So the
+//! meaning of an entry depends only on the cluster version in the replicated state. The leader raises the
+//! version with a log entry once all schedulers and agents support the next one. From then on, older
+//! schedulers and agents are refused.
+//!
+//! Until Dray 1.0 there is only one cluster version, and formats change freely. [`ClusterVersion::TEST_NEXT`] keeps
+//! the mechanism tested.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The version of the rules for applying log entries. A higher version includes everything in lower ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ClusterVersion(u32);
+
+impl ClusterVersion {
+    /// The version at which every cluster starts.
+    pub const FIRST: ClusterVersion = ClusterVersion(1);
+    /// The highest cluster version that this release supports.
+    pub const LATEST: ClusterVersion = ClusterVersion::FIRST;
+    /// A future cluster version that exists only in tests. It adds only [`Op::TestNextVersion`].
+    pub const TEST_NEXT: ClusterVersion = ClusterVersion::LATEST.next();
+
+    /// Creates a cluster version from a number received from another process.
+    pub fn from_number(number: u32) -> ClusterVersion {
+        ClusterVersion(number)
+    }
+
+    /// The version as a number, for the wire and for display.
+    pub fn number(self) -> u32 {
+        self.0
+    }
+
+    #[must_use]
+    pub const fn next(self) -> ClusterVersion {
+        ClusterVersion(self.0 + 1)
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}

@@ -1,0 +1,105 @@
+//! Rejects containers that could never start, before the workload is written to the Raft log. Only a node
+//! that has the image can check this.
+//!
+//! The check is best effort. If no node responds, the workload is accepted, and its tasks report why they
+//! don't start.
+
+use super::Api;
+use dray_model::Liveness;
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::spec::{Container, Template};
+use dray_model::validate::Violation;
+use dray_proto::convert::ValidationError;
+use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use scheduler_core::State;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+/// Maximum number of nodes queried per container.
+const CHECK_NODES_MAX: usize = 3;
+/// Delay before a hedged request goes to the next node. A node may have to unpack the image first.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+/// Overall timeout for checking a container. `clusterctl` tries another scheduler after ten seconds.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The check request for one container, and the nodes that can serve it.
+struct ContainerCheck {
+    request: CheckContainerRequest,
+    holders: Vec<(NodeName, SocketAddr)>,
+}
+
+impl Api {
+    /// Rejects a template with a new or changed container that can't start. Returns warnings otherwise.
+    pub(super) async fn check_startable(
+        &self,
+        name: &WorkloadName,
+        template: &Template,
+    ) -> Result<Vec<String>, Status> {
+        let all =
+            |state: &State| template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
+        let checks: Vec<_> = self.read(all).await?;
+        let responses = checks
+            .into_iter()
+            .map(|check| async { timeout(CHECK_TIMEOUT, self.query_holders(check?)).await.ok()? });
+        let (mut violations, mut warnings) = (Vec::new(), Vec::new());
+        for (i, answer) in join_all(responses).await.into_iter().enumerate() {
+            let answer = answer.unwrap_or_default();
+            warnings.extend(answer.warnings);
+            violations.extend(answer.violations.into_iter().map(|found| Violation {
+                field: format!("{}.{}", template.container_path(i), found.field),
+                problem: found.problem,
+            }));
+        }
+        if violations.is_empty() { Ok(warnings) } else { Err(ValidationError { violations }.into()) }
+    }
+
+    /// Sends hedged requests to the nodes that hold the image, and returns the first successful response.
+    async fn query_holders(
+        &self,
+        ContainerCheck { request, holders }: ContainerCheck,
+    ) -> Option<CheckContainerResponse> {
+        let mut requests = FuturesUnordered::new();
+        for (turn, (node, address)) in (0..).zip(holders) {
+            let request = request.clone();
+            requests.push(async move {
+                sleep(HEDGE_DELAY * turn).await;
+                self.agents.peer_client(&node, address)?.check_container(request).await
+            });
+        }
+        loop {
+            match requests.next().await? {
+                Ok(answer) => return Some(answer.into_inner()),
+                Err(status) => {
+                    tracing::debug!(
+                        "failed to check on a node whether a container can start: {}",
+                        status.message()
+                    )
+                }
+            }
+        }
+    }
+}
+
+/// Prepares the check of a container. Returns `None` if the container is unchanged or the cluster lacks its
+/// image.
+fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> Option<ContainerCheck> {
+    let is_known =
+        state.workload(name).is_some_and(|workload| workload.spec.template.containers.contains(container));
+    let image = state.image(&container.image).filter(|_| !is_known)?;
+    let holders = image.holders.iter().filter_map(|holder| state.node(holder));
+    // Skip hollow nodes: they report no kernel, and nothing listens at their address.
+    let able =
+        holders.filter(|node| node.liveness == Liveness::Ready && !node.info.capabilities.kernel.is_empty());
+    Some(ContainerCheck {
+        request: CheckContainerRequest {
+            container: Some(container.clone().into()),
+            digest: image.digest.clone(),
+        },
+        holders: able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address)).collect(),
+    })
+}

@@ -1,0 +1,46 @@
+//! Image download progress of tasks. The cluster state only shows that a node lacks an image. Progress is
+//! fetched from the node on demand and never written to the Raft log.
+
+use super::Api;
+use dray_model::image::Image;
+use dray_model::{Task, TaskPhase};
+use dray_proto::v1 as wire;
+use scheduler_core::State;
+use std::time::Duration;
+
+/// Maximum number of tasks per list request whose image progress is fetched.
+const PROGRESS_TASKS_MAX: usize = 64;
+/// Timeout for fetching image progress from a node. Bounds the delay added to a task list.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the first image that a preparing task needs and the task's node doesn't have yet.
+pub(super) fn missing_image<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
+    let node = task.node.as_ref().filter(|_| task.observed.phase == TaskPhase::Preparing)?;
+    let containers = &state.template(&task.id.workload, task.revision)?.containers;
+    containers
+        .iter()
+        .filter_map(|container| state.image(&container.image))
+        .find(|image| !image.holders.contains(node))
+}
+
+impl Api {
+    /// Fills in the download progress for tasks that are waiting for an image.
+    pub(super) async fn add_image_progress(&self, tasks: &mut [wire::Task]) {
+        let waiting = tasks.iter_mut().filter(|task| task.image_progress.is_some()).take(PROGRESS_TASKS_MAX);
+        let requests: Vec<_> = waiting.map(|task| self.fetch_progress(task)).collect();
+        futures::future::join_all(requests).await;
+    }
+
+    async fn fetch_progress(&self, shown: &mut wire::Task) -> Option<()> {
+        let (node, address, digest) = self.cluster.handle().view(|state| {
+            let task = state.task(&shown.id.parse().ok()?)?;
+            let node = state.node(task.node.as_ref()?)?;
+            Some((node.name.clone(), node.info.peer_address, missing_image(state, task)?.digest.clone()))
+        })?;
+        let mut agent = self.agents.images_client(&node, address).ok()?;
+        let answer =
+            tokio::time::timeout(PROGRESS_TIMEOUT, agent.progress(wire::DigestRequest { digest })).await;
+        shown.image_progress = Some(answer.ok()?.ok()?.into_inner());
+        Some(())
+    }
+}

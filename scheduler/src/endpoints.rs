@@ -1,0 +1,260 @@
+//! Streams endpoint locations (which node has which IP address) to subscribed nodes, with an update whenever
+//! an address moves.
+//!
+//! Every scheduler serves this from its local state, to spread the load. One task per scheduler processes
+//! state changes and wakes the subscribers of each moved address, so the cost of a change doesn't depend on
+//! the number of nodes.
+//!
+//! ```text
+//! state, change ring --> map: which addresses moved --> subscribers to notify --> one stream per node
+//! ```
+
+mod catalog;
+mod map;
+mod subscribers;
+
+use crate::auth;
+use crate::cluster::{Cluster, ReadError};
+use crate::raft::host::RaftStatus;
+use catalog::Catalog;
+use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+use dray_proto::convert::ValidationError;
+use dray_proto::v1 as wire;
+use map::EndpointMap;
+use parking_lot::Mutex;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+use subscribers::{StreamId, Subscribers};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+use wire::endpoints_server::EndpointsServer;
+
+/// Timeout for a node's first subscription request on a new stream.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a scheduler keeps serving endpoints without a leader. Longer than an election.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a scheduler without a leader keeps serving nodes that accept stale data. Those nodes then try
+/// another scheduler.
+const LEADERLESS_STALE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long catalog changes are batched, because each update goes to every node.
+const CATALOG_BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of responses queued for a slow node. Further changes are coalesced into the next response.
+const RESPONSE_QUEUE_LEN: usize = 2;
+
+/// The gRPC service that streams endpoint locations and the catalog to nodes. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct EndpointsService {
+    cluster: Cluster,
+    shared: Arc<Mutex<EndpointState>>,
+    /// Signaled when the catalog changes.
+    catalog_changed: Arc<watch::Sender<()>>,
+}
+
+#[derive(Debug, Default)]
+struct EndpointState {
+    map: EndpointMap,
+    subscribers: Subscribers,
+    catalog: Catalog,
+}
+
+impl EndpointsService {
+    /// Creates the service with no subscribers.
+    pub fn new(cluster: Cluster) -> EndpointsService {
+        EndpointsService {
+            cluster,
+            shared: Arc::default(),
+            catalog_changed: Arc::new(watch::Sender::new(())),
+        }
+    }
+
+    /// Returns the tonic server for this service.
+    pub fn server(&self) -> EndpointsServer<EndpointsService> {
+        EndpointsServer::new(self.clone())
+    }
+
+    /// Propagates state changes to the subscribed nodes until the Raft replica stops.
+    pub async fn run(self) {
+        let mut applied = self.cluster.handle().subscribe_applied();
+        let mut due = None;
+        loop {
+            if self.catch_up() {
+                due.get_or_insert_with(|| Instant::now() + CATALOG_BATCH_DELAY);
+            }
+            tokio::select! {
+                changed = applied.changed() => match changed {
+                    Ok(()) => {}
+                    Err(_) => return,
+                },
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    due = None;
+                    self.catalog_changed.send_replace(());
+                }
+            }
+        }
+    }
+
+    /// Applies new state changes, and returns whether the catalog changed. Lock order: the cluster state
+    /// first, then [`EndpointState`].
+    fn catch_up(&self) -> bool {
+        self.cluster.handle().view_with_ring(|state, ring| {
+            let mut board = self.shared.lock();
+            let moved = board.map.catch_up(state, ring);
+            board.subscribers.moved(&moved);
+            board.catalog.catch_up(state, ring)
+        })
+    }
+
+    /// Catches up with everything that any scheduler has sent to nodes so far. Without a leader this fails,
+    /// unless `allow_stale` allows stale data.
+    async fn sync(&self, accept_old: bool) -> Result<(), Status> {
+        match (self.cluster.handle().status().leader, accept_old) {
+            (Some(_), _) => drop(self.cluster.read_barrier().await?),
+            (None, true) => {}
+            (None, false) => return Err(ReadError::NoLeader.into()),
+        }
+        if self.catch_up() {
+            self.catalog_changed.send_replace(());
+        }
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl wire::endpoints_server::Endpoints for EndpointsService {
+    type WatchStream = ReceiverStream<Result<wire::EndpointUpdateResponse, Status>>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<wire::EndpointSubscriptionRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let node = auth::node(&request)?;
+        let mut requests = request.into_inner();
+        let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
+        let first = first
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the node's first request"))??;
+        let first = EndpointSubscription::try_from(
+            first.ok_or_else(|| ValidationError::field("follow", "is required"))?,
+        )?;
+        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        self.sync(first.allow_stale).await?;
+        // A stale catalog would remove DNS names, service IPs and firewall rules from running tasks.
+        let contains =
+            self.cluster.handle().view(|state| state.identity().check_contains(first.seen.as_ref()));
+        contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
+        let leaderless_timeout =
+            if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { LEADERLESS_TIMEOUT };
+        let too_old = without_leader(self.cluster.handle().subscribe_status(), leaderless_timeout);
+        let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
+        let (id, wake) = self.shared.lock().subscribers.open(node);
+        let catalog =
+            first.catalog.then(|| CatalogCursor { changed: self.catalog_changed.subscribe(), read: None });
+        let stream = NodeStream { id, wake, shared: self.shared.clone(), queue, catalog };
+        stream.update_subscription(first)?;
+        tokio::spawn(stream.run(requests, too_old));
+        Ok(Response::new(ReceiverStream::new(responses)))
+    }
+}
+
+/// Returns once this scheduler has had no leader for `limit`.
+async fn without_leader(mut raft_status: watch::Receiver<RaftStatus>, limit: Duration) {
+    // A stopped Raft host counts as having no leader.
+    while raft_status.wait_for(|now| now.leader.is_none()).await.is_ok() {
+        let found = timeout(limit, raft_status.wait_for(|now| now.leader.is_some())).await;
+        if !matches!(found, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+/// The endpoint stream to one node, which lasts until either side closes it.
+struct NodeStream {
+    id: StreamId,
+    /// Notified when there are endpoint updates to send.
+    wake: Arc<Notify>,
+    shared: Arc<Mutex<EndpointState>>,
+    queue: mpsc::Sender<Result<wire::EndpointUpdateResponse, Status>>,
+    /// Set if the node subscribed to the catalog.
+    catalog: Option<CatalogCursor>,
+}
+
+/// Tracks the catalog version that a node has received.
+struct CatalogCursor {
+    changed: watch::Receiver<()>,
+    read: Option<catalog::CatalogVersion>,
+}
+
+impl CatalogCursor {
+    /// Waits until there is a catalog update to send. Cancel safe.
+    async fn wait_for_change(reader: &mut Option<CatalogCursor>) {
+        match reader {
+            Some(reader) if reader.read.is_none() => {}
+            // The service holds the sender, so this can't fail.
+            Some(reader) => drop(reader.changed.changed().await),
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for NodeStream {
+    fn drop(&mut self) {
+        self.shared.lock().subscribers.close(self.id);
+    }
+}
+
+impl NodeStream {
+    async fn run(
+        mut self,
+        requests: Streaming<wire::EndpointSubscriptionRequest>,
+        too_old: impl Future<Output = ()>,
+    ) {
+        if let Err(status) = self.serve(requests, too_old).await {
+            // Sending fails only if the node has disconnected.
+            let _ = self.queue.send(Err(status)).await;
+        }
+    }
+
+    async fn serve(
+        &mut self,
+        mut requests: Streaming<wire::EndpointSubscriptionRequest>,
+        too_old: impl Future<Output = ()>,
+    ) -> Result<(), Status> {
+        tokio::pin!(too_old);
+        let (mut has_update, queue) = (false, self.queue.clone());
+        loop {
+            // Cancel safe: tonic buffers a partially read message, and `owes` records the wakeup.
+            tokio::select! {
+                request = requests.message() => match request? {
+                    Some(request) => self.update_subscription(request.try_into()?)?,
+                    None => return Ok(()),
+                },
+                () = self.wake.notified(), if !has_update => has_update = true,
+                () = CatalogCursor::wait_for_change(&mut self.catalog), if !has_update => has_update = true,
+                permit = queue.reserve(), if has_update => {
+                    let Ok(permit) = permit else { return Ok(()) };
+                    has_update = false;
+                    permit.send(Ok(self.next_response()?));
+                }
+                () = queue.closed() => return Ok(()),
+                () = &mut too_old => return Err(ReadError::NoLeader.into()),
+            }
+        }
+    }
+
+    fn update_subscription(&self, request: EndpointSubscription) -> Result<(), Status> {
+        let mut board = self.shared.lock();
+        board.subscribers.unsubscribe(self.id, &request.unsubscribe);
+        let followed = board.subscribers.subscribe(self.id, request.subscribe);
+        followed.map_err(|error| Status::resource_exhausted(error.to_string()))
+    }
+
+    fn next_response(&mut self) -> Result<wire::EndpointUpdateResponse, Status> {
+        let mut board = self.shared.lock();
+        let owed = board.subscribers.take_pending(self.id);
+        let owed = owed.ok_or_else(|| Status::aborted("superseded by a newer stream from the same node"))?;
+        let catalog = self.catalog.as_mut().and_then(|reader| board.catalog.since(&mut reader.read));
+        Ok(EndpointUpdate { catalog, ..board.map.look_up(owed) }.into())
+    }
+}

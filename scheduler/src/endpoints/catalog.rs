@@ -1,0 +1,227 @@
+//! The catalog of all workloads ([`dray_model::catalog`]) that is sent to every node, with incremental
+//! updates.
+//!
+//! Each workload change gets a version number. A node at some version receives only later changes, so the
+//! cost of an update depends on the size of the change and the number of nodes.
+
+use crate::raft::ring::ChangeRing;
+use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
+use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::{DesiredState, Task, TaskPhase, TaskStatus};
+use scheduler_core::{Change, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+/// Maximum number of tombstones for removed workloads. Beyond this, they are dropped and every node gets the
+/// full catalog again.
+const TOMBSTONES_MAX: usize = 1000;
+
+/// A catalog version, incremented on every change.
+pub(super) type CatalogVersion = u64;
+
+/// The catalog as of one Raft log index.
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    index: u64,
+    version: CatalogVersion,
+    /// Nodes with an older version than this get the full catalog.
+    complete_since: CatalogVersion,
+    /// Each workload's service entry and the version of its last change. `None` is the tombstone of a removed
+    /// workload.
+    services: BTreeMap<WorkloadName, (CatalogVersion, Option<Service>)>,
+    /// Workload names indexed by the version of their last change.
+    changed: BTreeMap<CatalogVersion, WorkloadName>,
+    /// All nodes by underlay IP, and the version of the last change to them.
+    nodes: (CatalogVersion, BTreeMap<Ipv4Addr, CatalogNode>),
+}
+
+impl Catalog {
+    /// Applies the state changes since the last call. Returns whether the catalog changed.
+    pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> bool {
+        let before = self.version;
+        let changes = ring.after(self.index).ok();
+        let is_behind = changes.is_none();
+        let mut has_new_nodes = is_behind;
+        let (mut touched, mut tasks) = (BTreeSet::new(), BTreeSet::new());
+        for change in changes.into_iter().flatten() {
+            match change {
+                Change::Workload(name) => drop(touched.insert(name.clone())),
+                Change::Task(task) => drop(tasks.insert(task)),
+                Change::Node(_) => has_new_nodes = true,
+                Change::Migration(_)
+                | Change::Image(_)
+                | Change::Volume(_)
+                | Change::Checkpoint(_)
+                | Change::Event(_) => {}
+            }
+        }
+        if self.index == 0 || is_behind {
+            touched.extend(self.services.keys().chain(state.workloads().keys()).cloned());
+        }
+        self.index = state.applied();
+        for task in tasks {
+            if !touched.contains(&task.workload) && !self.put_member(state, task) {
+                touched.insert(task.workload.clone());
+            }
+        }
+        touched.into_iter().for_each(|name| self.put(service(state, &name), name));
+        debug_assert!(self.services.iter().all(|(name, (_, known))| *known == service(state, name)));
+        if has_new_nodes {
+            let node = |node: &dray_model::Node| {
+                let can = &node.info.capabilities;
+                let known =
+                    CatalogNode { ip: node.overlay_ip, public_key: can.public_key.clone(), mtu: can.mtu };
+                (node.info.underlay_ip, known)
+            };
+            self.put_nodes(state.nodes().values().map(node).collect());
+        }
+        self.version != before
+    }
+
+    /// Applies one task's change without scanning the workload's other tasks. Returns `false` if the whole
+    /// entry must be rebuilt.
+    fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
+        let is_independent = state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
+        let Some((_, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent) else {
+            return false;
+        };
+        let new = state.task(id).map(|task| member(task, is_ready(task)));
+        if service.tasks.get(&id.slot) != new.as_ref() {
+            match new {
+                Some(member) => service.tasks.insert(id.slot, member),
+                None => service.tasks.remove(&id.slot),
+            };
+            self.mark_changed(id.workload.clone());
+        }
+        true
+    }
+
+    /// Assigns the next catalog version to a workload, and returns the workload's entry.
+    fn mark_changed(&mut self, name: WorkloadName) -> &mut Option<Service> {
+        self.version += 1;
+        let (edition, service) = self.services.entry(name.clone()).or_default();
+        self.changed.remove(&std::mem::replace(edition, self.version));
+        self.changed.insert(self.version, name);
+        service
+    }
+
+    fn put(&mut self, service: Option<Service>, name: WorkloadName) {
+        let known = self.services.get(&name);
+        if known.map(|(_, known)| known) == Some(&service) || known.is_none() && service.is_none() {
+            return;
+        }
+        *self.mark_changed(name) = service;
+        if self.services.values().filter(|(_, service)| service.is_none()).count() > TOMBSTONES_MAX {
+            self.services.retain(|_, (_, service)| service.is_some());
+            self.changed.retain(|_, name| self.services.contains_key(name));
+            self.complete_since = self.version;
+        }
+    }
+
+    fn put_nodes(&mut self, nodes: BTreeMap<Ipv4Addr, CatalogNode>) {
+        if self.nodes.1 != nodes {
+            self.version += 1;
+            self.nodes = (self.version, nodes);
+        }
+    }
+
+    /// Returns the changes since version `read`, or `None` if there are none, and advances `read` to the
+    /// current version.
+    pub(super) fn since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
+        let known = read.replace(self.version).filter(|known| *known >= self.complete_since);
+        if known == Some(self.version) {
+            return None;
+        }
+        let changed = self.changed.range(known.map_or(0, |known| known + 1)..).map(|(_, name)| name);
+        let service = |name: &WorkloadName| Some((name.clone(), self.services.get(name)?.1.clone()));
+        let is_full = known.is_none();
+        let services =
+            changed.filter_map(service).filter(|(_, service)| !is_full || service.is_some()).collect();
+        let nodes = known.is_none_or(|known| known < self.nodes.0).then(|| self.nodes.1.clone());
+        Some(CatalogChange { is_full, services, nodes })
+    }
+}
+
+/// Builds a workload's catalog entry.
+fn service(state: &State, name: &WorkloadName) -> Option<Service> {
+    let workload = state.workload(name)?;
+    let falls_back = workload.spec.unready_fallback && !state.tasks_of(name).any(is_ready);
+    let slot = |task: &Task| {
+        let runs =
+            task.observed.phase == TaskPhase::Running && task.desired == DesiredState::Run && !task.paused;
+        (task.id.slot, member(task, if falls_back { runs } else { is_ready(task) }))
+    };
+    Some(Service {
+        address: workload.service_ip,
+        tasks: state.tasks_of(name).map(slot).collect(),
+        ports: workload.spec.template.ports().cloned().collect(),
+        session_affinity: workload.spec.session_affinity,
+    })
+}
+
+fn member(task: &Task, ready: bool) -> ServiceTask {
+    ServiceTask { ip: task.ip, ready, gone: is_gone(&task.observed) }
+}
+
+fn is_ready(task: &Task) -> bool {
+    task.observed.is_ready() && task.desired == DesiredState::Run
+}
+
+/// Returns whether a task has no container that could still hold connections. A task on a lost node may still
+/// have one.
+fn is_gone(task: &TaskStatus) -> bool {
+    match task.phase {
+        // A container that exited and is restarting on the same node has closed its connections properly.
+        TaskPhase::Pending | TaskPhase::Preparing => task.last_exit.is_none(),
+        TaskPhase::Exited | TaskPhase::Failed | TaskPhase::Stopped => true,
+        TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Stopping | TaskPhase::Unknown => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(number: usize) -> WorkloadName {
+        format!("w{number}").parse().unwrap()
+    }
+
+    fn service(last: u8) -> Option<Service> {
+        Some(Service { address: Some(Ipv4Addr::new(10, 89, 0, last)), ..Service::default() })
+    }
+
+    #[test]
+    fn each_reader_gets_its_own_delta() {
+        let mut catalog = Catalog::default();
+        let (mut first, mut second) = (None, None);
+        assert_eq!(
+            catalog.since(&mut first),
+            Some(CatalogChange { is_full: true, nodes: Some([].into()), ..Default::default() })
+        );
+        catalog.put(service(1), name(1));
+        catalog.put(service(2), name(2));
+        let whole = catalog.since(&mut second).unwrap();
+        assert_eq!((whole.is_full, whole.services.len()), (true, 2));
+        let delta = catalog.since(&mut first).unwrap();
+        assert_eq!((delta.is_full, delta.services.len(), delta.nodes), (false, 2, None));
+        catalog.put(service(1), name(1));
+        assert_eq!(catalog.since(&mut first), None, "nothing has changed");
+        catalog.put(None, name(1));
+        let delta = catalog.since(&mut second).unwrap();
+        assert_eq!(delta.services, [(name(1), None)].into());
+        assert_eq!(catalog.since(&mut None).unwrap().services, [(name(2), service(2))].into());
+    }
+
+    #[test]
+    fn tombstones_are_eventually_dropped() {
+        let mut catalog = Catalog::default();
+        let mut reader = None;
+        catalog.since(&mut reader);
+        for number in 0..=TOMBSTONES_MAX {
+            catalog.put(service(1), name(number));
+            catalog.put(None, name(number));
+        }
+        assert!(catalog.services.is_empty() && catalog.changed.is_empty());
+        assert!(catalog.since(&mut reader).unwrap().is_full);
+    }
+}

@@ -1,0 +1,149 @@
+//! An index from IP address to node, derived from the cluster state and updated incrementally.
+
+use crate::raft::ring::ChangeRing;
+use dray_model::endpoints::EndpointUpdate;
+use dray_model::{LogPosition, NodeName, TaskPhase};
+use scheduler_core::{Change, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+/// An overlay IP address, and the underlay address of the node that hosts it.
+type Location = (Ipv4Addr, Ipv4Addr);
+
+/// The location of every overlay IP address as of one Raft log index.
+#[derive(Debug, Default)]
+pub(super) struct EndpointMap {
+    index: u64,
+    position: Option<LogPosition>,
+    /// Maps each overlay address to the underlay address of its node.
+    nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// The last known location of each task and node. Needed for removed objects, which the state no longer
+    /// contains.
+    locations: BTreeMap<Change, Location>,
+}
+
+impl EndpointMap {
+    /// Returns the locations of the given addresses.
+    pub(super) fn look_up(&self, addresses: BTreeSet<Ipv4Addr>) -> EndpointUpdate {
+        let nodes = addresses.into_iter().map(|address| (address, self.nodes.get(&address).copied()));
+        EndpointUpdate { index: self.index, position: self.position, nodes: nodes.collect(), catalog: None }
+    }
+
+    /// Applies the state changes since the last call. Returns the addresses whose node has changed.
+    pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> BTreeSet<Ipv4Addr> {
+        let changed = match ring.after(self.index) {
+            Ok(changes) => changes.into_iter().cloned().collect(),
+            Err(_) => self.everything(state),
+        };
+        let mut present: BTreeMap<Change, Option<Location>> = BTreeMap::new();
+        for change in changed {
+            let place = location_of(state, &change);
+            match &change {
+                Change::Task(_) => {}
+                Change::Node(name) if self.locations.get(&change) != place.as_ref() => {
+                    // A node's tasks change location with the node.
+                    present
+                        .extend(tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))));
+                }
+                Change::Node(_)
+                | Change::Workload(_)
+                | Change::Migration(_)
+                | Change::Image(_)
+                | Change::Volume(_)
+                | Change::Checkpoint(_)
+                | Change::Event(_) => continue,
+            }
+            present.insert(change, place);
+        }
+        (self.index, self.position) = (state.applied(), state.identity().position());
+        self.replace(present)
+    }
+
+    /// Returns every task and node that is in the state or still in this map.
+    fn everything(&self, state: &State) -> BTreeSet<Change> {
+        let tasks = state.tasks().keys().cloned().map(Change::Task);
+        let nodes = state.nodes().keys().cloned().map(Change::Node);
+        self.locations.keys().cloned().chain(tasks).chain(nodes).collect()
+    }
+
+    /// Updates the locations of some objects and returns the moved addresses. Removes all old locations
+    /// first, because an address may have passed from one object to another.
+    fn replace(&mut self, present: BTreeMap<Change, Option<Location>>) -> BTreeSet<Ipv4Addr> {
+        let mut before: BTreeMap<Ipv4Addr, Option<Ipv4Addr>> = BTreeMap::new();
+        for object in present.keys() {
+            if let Some((address, _)) = self.locations.remove(object) {
+                before.insert(address, self.nodes.remove(&address));
+            }
+        }
+        for (object, place) in present {
+            let Some((address, node)) = place else { continue };
+            before.entry(address).or_default();
+            self.nodes.insert(address, node);
+            self.locations.insert(object, (address, node));
+        }
+        let moved = before.into_iter().filter(|(address, node)| self.nodes.get(address) != node.as_ref());
+        moved.map(|(address, _)| address).collect()
+    }
+}
+
+fn tasks_on<'a>(state: &'a State, node: &NodeName) -> impl Iterator<Item = Change> + use<'a> {
+    state.tasks_on(node).map(|task| Change::Task(task.id.clone()))
+}
+
+/// Returns the location of a task or node. Stopped and unscheduled tasks have none.
+fn location_of(state: &State, object: &Change) -> Option<Location> {
+    match object {
+        Change::Task(id) => {
+            let task = state.task(id).filter(|task| task.observed.phase != TaskPhase::Stopped)?;
+            Some((task.ip, state.node(task.node.as_ref()?)?.info.underlay_ip))
+        }
+        Change::Node(name) => state.node(name).map(|node| (node.overlay_ip, node.info.underlay_ip)),
+        Change::Workload(_)
+        | Change::Migration(_)
+        | Change::Image(_)
+        | Change::Volume(_)
+        | Change::Checkpoint(_)
+        | Change::Event(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
+    const OTHER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
+    const NODE_1: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+    const NODE_2: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
+
+    fn task(name: &str) -> Change {
+        Change::Task(name.parse().unwrap())
+    }
+
+    #[test]
+    fn replace_reports_only_moved_addresses() {
+        let mut map = EndpointMap::default();
+        let mut check = |present: &[(&str, Option<Location>)], moved: &[Ipv4Addr]| {
+            let present = present.iter().map(|(name, place)| (task(name), *place));
+            assert_eq!(map.replace(present.collect()), moved.iter().copied().collect());
+        };
+        check(&[("a-0", Some((ADDRESS, NODE_1))), ("a-1", None)], &[ADDRESS]);
+        check(&[("a-0", Some((ADDRESS, NODE_1)))], &[]);
+        check(&[("a-0", Some((ADDRESS, NODE_2)))], &[ADDRESS]);
+        check(&[("a-0", None), ("a-1", Some((OTHER, NODE_2)))], &[ADDRESS, OTHER]);
+        check(&[("a-0", None)], &[]);
+    }
+
+    #[test]
+    fn address_can_be_reused_by_another_task() {
+        for (old, new) in [("a-0", "b-0"), ("b-0", "a-0")] {
+            let mut map = EndpointMap::default();
+            map.replace([(task(old), Some((ADDRESS, NODE_1)))].into());
+            let moved = map.replace([(task(old), None), (task(new), Some((ADDRESS, NODE_2)))].into());
+            assert_eq!(moved, [ADDRESS].into());
+            assert_eq!(map.look_up([ADDRESS].into()).nodes, [(ADDRESS, Some(NODE_2))].into());
+            assert_eq!(map.replace([(task(new), None)].into()), [ADDRESS].into());
+            assert_eq!(map.look_up([ADDRESS].into()).nodes, [(ADDRESS, None)].into());
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! The change notifier. Wakes only the agent sessions that a state change affects, so the cost of a change
+//! doesn't grow with the cluster.
+
+use crate::cluster::Cluster;
+use crate::session_registry::SessionRegistry;
+use scheduler_core::assignment::CheckpointAssignments;
+use tokio::task::yield_now;
+
+/// Number of sessions woken before yielding to other tasks. Waking thousands at once would delay Raft
+/// messages and cost the leader its leadership.
+const WAKE_BATCH_SIZE: usize = 32;
+
+/// Wakes the affected agent sessions after each state change. Returns when the Raft replica stops.
+pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
+    let mut applied = cluster.handle().subscribe_applied();
+    while applied.changed().await.is_ok() {
+        let affected = cluster.handle().take_affected();
+        if !affected.is_empty() {
+            let checkpoint_assignments =
+                affected.checkpoints.then(|| cluster.handle().view(CheckpointAssignments::of));
+            for sessions in
+                contacts.affected_sessions(&affected, checkpoint_assignments).chunks(WAKE_BATCH_SIZE)
+            {
+                sessions.iter().for_each(|session| session.notify_one());
+                yield_now().await;
+            }
+        }
+    }
+}

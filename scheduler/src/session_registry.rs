@@ -1,0 +1,193 @@
+//! The leader's registry of agent sessions and heartbeats, shared by the sessions and the leader loop.
+
+use crate::cluster::Cluster;
+use dray_model::{Liveness, Node, NodeName};
+use parking_lot::Mutex;
+use scheduler_core::admission::Admission;
+use scheduler_core::assignment::CheckpointAssignments;
+use scheduler_core::liveness::{HeartbeatAction, HeartbeatTiming, LivenessTracker};
+use scheduler_core::{AffectedNodes, Op, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, oneshot, watch};
+
+/// Heartbeats that arrive within this interval share one quorum confirmation. One confirmation per heartbeat
+/// would take most of the leader's time in a large cluster. Batching doesn't extend leases, which count from
+/// when the heartbeat was sent.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Tracks the sessions and heartbeats of node agents while this scheduler is the leader.
+#[derive(Debug, Clone)]
+pub struct SessionRegistry {
+    timing: HeartbeatTiming,
+    started: Instant,
+    term: Arc<Mutex<Term>>,
+    admission: Arc<Mutex<Admission>>,
+    /// Whether this scheduler serves agents: true from [`SessionRegistry::begin_term`] to [`SessionRegistry::end_term`].
+    is_serving: watch::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+struct Term {
+    /// The node liveness tracker. `None` unless this scheduler is serving agents as the leader.
+    tracker: Option<LivenessTracker>,
+    /// The current session of each node. Dropping an entry ends the session.
+    sessions: BTreeMap<NodeName, OpenSession>,
+    /// The checkpoints that each node must take and keep.
+    checkpoint_assignments: Arc<CheckpointAssignments>,
+}
+
+/// The registry's entry for an open agent session.
+#[derive(Debug)]
+struct OpenSession {
+    /// Dropping this sender tells the session to end.
+    _end_on_drop: oneshot::Sender<()>,
+    /// Notified when the node's assignment may have changed.
+    changed: Arc<Notify>,
+    /// The agent's protocol version.
+    protocol: u32,
+}
+
+/// The result of evaluating node heartbeats.
+#[derive(Debug, Default)]
+pub struct LivenessReport {
+    /// Commands that declare nodes silent or lost, or choose the witness nodes.
+    pub verdicts: Vec<Op>,
+    /// The nodes whose heartbeats are overdue.
+    pub silent: BTreeSet<NodeName>,
+}
+
+/// The signals that an agent session waits on.
+#[derive(Debug)]
+pub struct SessionSignals {
+    /// Fires when the node opens a newer session, or when this scheduler loses leadership.
+    pub ended: oneshot::Receiver<()>,
+    /// Notified when the node's assignment may have changed.
+    pub changed: Arc<Notify>,
+}
+
+impl SessionRegistry {
+    /// Creates an empty registry that is not serving agents yet.
+    pub fn new(timing: HeartbeatTiming) -> SessionRegistry {
+        let admission = Arc::new(Mutex::new(Admission::new(timing.lease_ms)));
+        let is_serving = watch::Sender::new(false);
+        SessionRegistry { timing, started: Instant::now(), term: Arc::default(), admission, is_serving }
+    }
+
+    /// Locks the gate that decides when a leader may serve agents. Lock order: the cluster state first, then
+    /// this lock.
+    pub fn admission(&self) -> parking_lot::MutexGuard<'_, Admission> {
+        self.admission.lock()
+    }
+
+    /// Periodically reports to the admission gate whether the cluster has a leader. Never returns.
+    pub async fn observe_leaders(self, cluster: Cluster) {
+        loop {
+            let has_leader = cluster.handle().status().leader.is_some();
+            cluster.handle().view(|state| self.admission().observe(state, has_leader, self.now_ms()));
+            tokio::time::sleep(Duration::from_millis(self.timing.lease_ms / 10)).await;
+        }
+    }
+
+    /// Waits until this scheduler serves agents.
+    pub async fn until_serving(&self) {
+        // This can't fail, because `self` owns the sender.
+        let _ = self.is_serving.subscribe().wait_for(|is_serving| *is_serving).await;
+    }
+
+    /// Returns milliseconds on a monotonic clock.
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns when the next batch of heartbeats is confirmed with a quorum.
+    pub fn next_confirmation(&self) -> Instant {
+        let passed = self.started.elapsed().as_millis() / CONFIRMATION_INTERVAL.as_millis();
+        self.started + CONFIRMATION_INTERVAL * u32::try_from(passed + 1).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the heartbeat, lease and node loss timing.
+    pub fn timing(&self) -> HeartbeatTiming {
+        self.timing
+    }
+
+    /// Starts serving agents after this scheduler was elected leader.
+    pub fn begin_term(&self, checkpoint_assignments: CheckpointAssignments) {
+        let tracker = Some(LivenessTracker::new(self.timing, self.now_ms()));
+        *self.term.lock() = Term {
+            tracker,
+            sessions: BTreeMap::new(),
+            checkpoint_assignments: Arc::new(checkpoint_assignments),
+        };
+        self.is_serving.send_replace(true);
+    }
+
+    /// Ends all sessions, because this scheduler lost leadership or the cluster is on hold.
+    pub fn end_term(&self) {
+        self.is_serving.send_replace(false);
+        *self.term.lock() = Term::default();
+    }
+
+    /// Registers a node's new session and ends its previous one. `protocol` is the agent's protocol version.
+    /// Returns `None` if this scheduler is not the leader.
+    pub fn register(&self, node: &NodeName, session: u64, protocol: u32) -> Option<SessionSignals> {
+        let now_ms = self.now_ms();
+        let mut term = self.term.lock();
+        term.tracker.as_mut()?.registered(node, session, now_ms);
+        let (ends, ended) = oneshot::channel();
+        let changed = Arc::new(Notify::new());
+        term.sessions
+            .insert(node.clone(), OpenSession { _end_on_drop: ends, changed: changed.clone(), protocol });
+        Some(SessionSignals { ended, changed })
+    }
+
+    /// Returns the notifiers of the sessions that a state change affects, and stores the new checkpoint
+    /// assignments, if given.
+    pub fn affected_sessions(
+        &self,
+        concerned: &AffectedNodes,
+        checkpoint_assignments: Option<CheckpointAssignments>,
+    ) -> Vec<Arc<Notify>> {
+        let mut term = self.term.lock();
+        let mut nodes = concerned.nodes.clone();
+        if let Some(checkpoint_assignments) = checkpoint_assignments {
+            nodes.extend(checkpoint_assignments.changed_since(&term.checkpoint_assignments).cloned());
+            term.checkpoint_assignments = Arc::new(checkpoint_assignments);
+        }
+        match concerned.all {
+            true => term.sessions.values().map(|open| open.changed.clone()).collect(),
+            false => nodes.iter().filter_map(|n| Some(term.sessions.get(n)?.changed.clone())).collect(),
+        }
+    }
+
+    /// Returns the checkpoints that each node must take and keep.
+    pub fn checkpoint_assignments(&self) -> Arc<CheckpointAssignments> {
+        self.term.lock().checkpoint_assignments.clone()
+    }
+
+    /// Returns whether every ready node has an open session with at least protocol version `protocol`.
+    pub fn all_support(&self, state: &State, protocol: u32) -> bool {
+        let term = self.term.lock();
+        let knows = |node: &Node| term.sessions.get(&node.name).is_some_and(|open| open.protocol >= protocol);
+        state.nodes().values().filter(|node| node.liveness == Liveness::Ready).all(knows)
+    }
+
+    /// Records a heartbeat. `told` is the generation of the assignment that the node is following.
+    pub fn heartbeat(&self, node: &NodeName, session: u64, generation: u64) -> HeartbeatAction {
+        let now_ms = self.now_ms();
+        let mut term = self.term.lock();
+        term.tracker
+            .as_mut()
+            .map_or(HeartbeatAction::Close, |tracker| tracker.heartbeat(node, session, generation, now_ms))
+    }
+
+    /// Evaluates the received and missed heartbeats of all nodes.
+    pub fn check_liveness(&self, state: &State) -> LivenessReport {
+        let now_ms = self.now_ms();
+        let mut term = self.term.lock();
+        let Some(tracker) = term.tracker.as_mut() else { return LivenessReport::default() };
+        let verdicts = [tracker.verdicts(state, now_ms), tracker.silence_changes(state, now_ms)].concat();
+        LivenessReport { verdicts, silent: tracker.silent(state, now_ms) }
+    }
+}

@@ -1,0 +1,156 @@
+//! Tests of the migration API: preflight blockers, progress and completion.
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, until, workload};
+use crate::relays::FakePeer;
+use dray_proto::v1 as wire;
+use std::net::TcpListener;
+use std::time::Duration;
+use tonic::transport::Channel;
+use wire::MigrationPhase::{Committed, PreCopy, Prepared, Requested, Reserved, Restored};
+use wire::agent_message::Message;
+use wire::migrations_client::MigrationsClient;
+use wire::tasks_client::TasksClient;
+use wire::workloads_client::WorkloadsClient;
+
+/// Starts a cluster with two nodes that support dirty page tracking, and a task running on the first.
+pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
+    let lab = TestCluster::start();
+    let source = FakePeer::default().serve(&lab, "node-1").await;
+    with_source(lab, source).await
+}
+
+/// Like `with_two_nodes`, with a custom `Hello` for the source node.
+async fn with_source(lab: TestCluster, source: wire::Hello) -> (TestCluster, FakeAgent, FakeAgent) {
+    let able = |hello: wire::Hello| {
+        let engines = vec![wire::TrackingEngine::WriteProtect.into()];
+        let capabilities = wire::Capabilities { engines, ..hello.capabilities.clone().unwrap_or_default() };
+        wire::Hello { capabilities: Some(capabilities), ..hello }
+    };
+    let mut source = FakeAgent::attach_with(&lab, able(source)).await;
+    let leader = lab.leader().await;
+    WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    // A node without a heartbeat for 400 ms gets no tasks.
+    source.heartbeat(0).await.unwrap();
+    source.until(|assignment| assignment.tasks.len() == 1).await;
+    source.heartbeat(1).await.unwrap();
+    source.report_running().await;
+    until("a running task", || async {
+        let get = wire::GetRequest { name: "redis-0".into() };
+        let task = TasksClient::new(lab.admin(leader)).get(get).await.ok()?.into_inner();
+        (task.phase() == wire::TaskPhase::Running).then_some(())
+    })
+    .await;
+    let target = FakeAgent::attach_with(&lab, able(hello("node-2"))).await;
+    (lab, source, target)
+}
+
+pub(crate) fn request() -> wire::CreateMigrationRequest {
+    let policy = wire::MigrationPolicy { downtime_budget_ms: 70, ..Default::default() };
+    wire::CreateMigrationRequest { task: "redis-0".into(), policy: Some(policy), ..Default::default() }
+}
+
+pub(crate) async fn report(agent: &FakeAgent, side: wire::Side, milestone: wire::Milestone) {
+    let report = wire::MigrationReport {
+        migration: "m-1".into(),
+        side: side.into(),
+        milestone: milestone.into(),
+        ..Default::default()
+    };
+    agent.send(Message::Report(wire::Report { migrations: vec![report], ..Default::default() })).await;
+}
+
+async fn progress(agent: &FakeAgent, round: u32) {
+    let progress = wire::TransferStatus { round, remaining_bytes: 4096, ..Default::default() };
+    let migrations = vec![wire::MigrationProgress { migration: "m-1".into(), progress: Some(progress) }];
+    agent.send(Message::Progress(wire::TransferProgress { migrations })).await;
+}
+
+async fn migration(channel: Channel) -> wire::Migration {
+    MigrationsClient::new(channel).get(wire::GetRequest { name: "m-1".into() }).await.unwrap().into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn preflight_combines_scheduler_and_source_findings() {
+    let (lab, _source, _target) = with_two_nodes().await;
+    let mut client = MigrationsClient::new(lab.admin(lab.follower().await));
+    let answer = client.preflight(request()).await.unwrap().into_inner();
+    let params = answer.params.unwrap();
+    assert_eq!((answer.source.as_str(), answer.target.as_str()), ("node-1", "node-2"));
+    assert_eq!((params.engine(), params.downtime_budget_ms), (wire::TrackingEngine::WriteProtect, 70));
+    assert_eq!(answer.findings[0].message, "a debugger is attached");
+    assert_eq!(answer.estimate.unwrap().memory_bytes, 4096);
+    let blocked = wire::CreateMigrationRequest { target: "node-1".into(), ..request() };
+    let answer = client.preflight(blocked).await.unwrap().into_inner();
+    assert_eq!(answer.findings[0].severity(), wire::preflight_finding::Severity::Blocker);
+    assert_eq!(answer.findings[0].message, "task redis-0 is on node-1 already");
+    let unknown = wire::CreateMigrationRequest { task: "redis-9".into(), ..request() };
+    assert_eq!(client.preflight(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
+    let list = client.list(wire::ListRequest::default()).await.unwrap().into_inner();
+    assert!(list.migrations.is_empty(), "a preflight must not create a migration");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreachable_source_is_a_blocker() {
+    let lab = TestCluster::start();
+    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let source = wire::Hello { peer_address: closed.to_string(), ..hello("node-1") };
+    let (lab, _source, _target) = with_source(lab, source).await;
+    let mut client = MigrationsClient::new(lab.admin(lab.leader().await));
+    let answer = client.preflight(request()).await.unwrap().into_inner();
+    let [finding] = answer.findings.as_slice() else { panic!("{:?}", answer.findings) };
+    assert_eq!(finding.severity(), wire::preflight_finding::Severity::Blocker);
+    let expected_prefix = "node-1 failed to inspect the task, so a migration cannot start: ";
+    assert!(finding.message.starts_with(expected_prefix) && answer.estimate.is_none(), "{finding:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_visible_on_all_schedulers_until_commit() {
+    let (lab, mut source, mut target) = with_two_nodes().await;
+    let follower = lab.follower().await;
+    let mut client = MigrationsClient::new(lab.admin(follower));
+    client.create(request()).await.unwrap();
+    let mut watch = client.watch(wire::WatchRequest::default()).await.unwrap().into_inner();
+    target.until(|assignment| assignment.migrations.len() == 1).await;
+    report(&target, wire::Side::Target, wire::Milestone::Prepared).await;
+    source.until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared)).await;
+    report(&source, wire::Side::Source, wire::Milestone::PreCopy).await;
+    // Progress reported before the transfer has started is discarded.
+    until("the transfer", || async {
+        (migration(lab.admin(follower)).await.phase() == PreCopy).then_some(())
+    })
+    .await;
+    for round in [1, 2] {
+        progress(&source, round).await;
+        // Progress from any node but the source is ignored.
+        progress(&target, 9).await;
+        let seen = async {
+            loop {
+                let response = watch.message().await.unwrap().unwrap();
+                if let Some(wire::watch_response::Object::Migration(m)) = response.object
+                    && m.progress.is_some_and(|progress| progress.round == round)
+                {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), seen)
+            .await
+            .expect("the watch should report the progress");
+    }
+    for scheduler in lab.ids() {
+        until("the last round", || async {
+            let now = migration(lab.admin(scheduler)).await.progress?;
+            ((now.round, now.remaining_bytes) == (2, 4096)).then_some(())
+        })
+        .await;
+    }
+    report(&target, wire::Side::Target, wire::Milestone::Restored).await;
+    until("the commit", || async {
+        let now = migration(lab.admin(follower)).await;
+        (now.phase() == Committed && now.progress.is_none()).then_some(())
+    })
+    .await;
+    let phases: Vec<_> = migration(lab.admin(follower)).await.history.iter().map(|t| t.phase()).collect();
+    assert_eq!(phases, [Requested, Reserved, Prepared, PreCopy, Restored, Committed]);
+}

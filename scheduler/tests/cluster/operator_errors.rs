@@ -1,0 +1,126 @@
+//! Tests of operator errors: wiped disks, stale data directories and edited configurations. Each is rejected
+//! with a specific error, and no acknowledged write is lost.
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, until, workload, workload_names};
+use dray_proto::status::details;
+use dray_proto::v1 as wire;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+use wire::cluster_client::ClusterClient;
+use wire::workloads_client::WorkloadsClient;
+
+fn wipe(dir: &Path) {
+    fs::remove_dir_all(dir).unwrap();
+    fs::create_dir(dir).unwrap();
+}
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    wipe(to);
+    for file in from.read_dir().unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), to.join(file.file_name())).unwrap();
+    }
+}
+
+async fn apply(lab: &TestCluster, name: &str) {
+    WorkloadsClient::new(lab.admin(lab.leader().await)).apply(workload(name, 0)).await.unwrap();
+}
+
+async fn status(lab: &TestCluster, id: u64) -> wire::StatusResponse {
+    let ask = || async { ClusterClient::new(lab.admin(id)).status(wire::StatusRequest {}).await.ok() };
+    until("a status", ask).await.into_inner()
+}
+
+async fn wait_for_log(lab: &TestCluster, id: u64, text: &str, times: usize) {
+    until(text, || async { (lab.log(id).matches(text).count() >= times).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wiped_scheduler_cannot_vote_or_bootstrap() {
+    let mut lab = TestCluster::start();
+    let created = lab.bootstrap(2).await.unwrap();
+    assert!(!created.created, "a second bootstrap changes nothing");
+    lab.kill(1);
+    apply(&lab, "acknowledged").await;
+    [2, 3].into_iter().for_each(|id| lab.kill(id));
+    wipe(&lab.data_dir(2));
+    [1, 2].into_iter().for_each(|id| lab.run(id));
+    wait_for_log(&lab, 2, &format!("ignoring Raft messages of cluster {}", created.cluster_id), 1).await;
+    // Wait for several election timeouts.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(status(&lab, 1).await.schedulers.iter().all(|one| !one.leader));
+    let refused = WorkloadsClient::new(lab.admin(2)).apply(workload("other", 0)).await.unwrap_err();
+    assert_eq!(details(&refused).reason, "Uninitialized");
+
+    lab.run(3);
+    let leader = lab.leader().await;
+    assert_eq!(workload_names(lab.admin(leader)).await, ["acknowledged"]);
+    assert_eq!(details(&lab.bootstrap(2).await.unwrap_err()).reason, "ClusterExists");
+
+    // Follow the recovery procedure in docs/recovery.md.
+    [2, 4 - leader, leader].into_iter().for_each(|id| lab.kill(id));
+    copy(&lab.data_dir(leader), &lab.data_dir(2));
+    [1, 2].into_iter().for_each(|id| lab.run(id));
+    apply(&lab, "later").await;
+    assert_eq!(workload_names(lab.admin(2)).await, ["acknowledged", "later"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edited_peer_list_is_rejected() {
+    let mut lab = TestCluster::start();
+    lab.kill(1);
+    let config = fs::read_to_string(lab.path("1.toml")).unwrap();
+    let kept = config.lines().filter(|line| !line.starts_with("2 = ") && !line.starts_with("3 = "));
+    fs::write(lab.path("1.toml"), kept.collect::<Vec<_>>().join("\n")).unwrap();
+    lab.run(1);
+    wait_for_log(&lab, 1, "has the schedulers [1, 2, 3], but [peers] names [1]", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_with_stale_disk_is_quarantined() {
+    let mut lab = TestCluster::start();
+    let (leader, follower) = (lab.leader().await, lab.follower().await);
+    copy(&lab.data_dir(follower), &lab.path("old"));
+    for name in ["a", "b"] {
+        // The follower responds only once it has the entry, and by then it has acknowledged the previous one.
+        WorkloadsClient::new(lab.admin(follower)).apply(workload(name, 0)).await.unwrap();
+    }
+    lab.kill(follower);
+    copy(&lab.path("old"), &lab.data_dir(follower));
+    for start in 1..=2 {
+        lab.run(follower);
+        wait_for_log(&lab, follower, "its data directory is an old copy", start).await;
+        lab.kill(follower);
+    }
+    assert!(lab.data_dir(follower).join("quarantine").exists() && !lab.log(follower).contains("panicked"));
+    assert_eq!(workload_names(lab.admin(leader)).await, ["a", "b"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_ahead_of_log_holds_cluster_once_per_term() {
+    let lab = TestCluster::start();
+    let leader = lab.leader().await;
+    let position = FakeAgent::attach(&lab, "node-1").await.welcome.position.unwrap();
+    let claim = async |node: &str, seen| {
+        let hello = wire::Hello { seen: Some(seen), ..hello(node) };
+        FakeAgent::attach_as(&lab, leader, &format!("dray://node/{node}"), hello).await.err().unwrap()
+    };
+    let ahead = wire::LogPosition { index: position.index + 1_000, ..position };
+    let foreign = claim("node-3", wire::LogPosition { cluster: 7, ..position }).await;
+    assert!(foreign.message().contains("the node belongs to cluster 0000000000000007"), "{foreign}");
+    claim("node-1", ahead).await;
+    assert_eq!(status(&lab, leader).await.hold, None, "neither claim should put the cluster on hold");
+
+    claim("node-2", ahead).await;
+    assert_eq!(status(&lab, leader).await.hold.unwrap().nodes, [("node-2".into(), ahead.index)].into());
+    let refused = WorkloadsClient::new(lab.admin(leader)).apply(workload("a", 0)).await.unwrap_err();
+    assert_eq!(details(&refused).reason, "ClusterOnHold");
+    assert_eq!(details(&claim("node-1", position).await).reason, "ClusterOnHold");
+
+    ClusterClient::new(lab.admin(leader)).resume(wire::ResumeRequest::default()).await.unwrap();
+    claim("node-2", wire::LogPosition { generation: 2, ..ahead }).await;
+    let hello = wire::Hello { seen: Some(ahead), ..hello("node-2") };
+    assert_eq!(FakeAgent::attach_with(&lab, hello).await.welcome.position.unwrap().generation, 2);
+}

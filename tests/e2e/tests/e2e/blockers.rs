@@ -1,0 +1,211 @@
+//! Processes that are hard to migrate (`blockers.py`) either migrate intact, or are rejected before the
+//! freeze with a message that names the blocker.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::wait;
+use serde_json::json;
+use std::io::Read;
+use std::process::Stdio;
+use std::time::Duration;
+
+const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[test]
+fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
+    with_cluster("hard", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let cases =
+            ["few_files", "loopback", "locks", "closed_peers", "spawns", "silent_client", "in_volume"];
+        let task = &start(cluster, "hard", &cases)?;
+        for step in ["nothing", "connect", "speak"] {
+            touch(cluster, task, step)?;
+            cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
+            wait_for_self_checks(cluster, task)?;
+        }
+        for point in [FaultPoint::SourceFrozen, FaultPoint::TargetRestoring] {
+            let (source, target) = source_and_target(cluster, task)?;
+            let node = if point.is_on_source() { &source } else { &target };
+            let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
+            let migration = cluster.migrate(task, &target)?;
+            failpoint.wait_reached()?;
+            cluster.kill(node)?;
+            drop(failpoint);
+            cluster.up()?;
+            println!("killed at {point:?}: {}", cluster.wait_for_migration(&migration)?.phase);
+            wait_for_self_checks(cluster, task).with_context(|| format!("after a crash at {point:?}"))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn verification_accepts_common_applications() -> Result<()> {
+    with_cluster("usual", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let cases = [
+            "jailed_listener",
+            "hard_links",
+            "dotnet_watch",
+            "replaced_link",
+            "socket_behind_link",
+            "unused_fifo",
+            "open_namespaces",
+        ];
+        let task = &start(cluster, "usual", &cases)?;
+        for _there_and_back in 0..2 {
+            cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
+            wait_for_self_checks(cluster, task)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
+    with_cluster("watch", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "watch", &["busy_watch"])?;
+        for _ in 0..4 {
+            cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
+        }
+        wait_for_self_checks(cluster, task)
+    })
+}
+
+/// Functions in `blockers.py`, each with the blocker that the dry run must report.
+const BLOCKERS: [(&str, &str); 14] = [
+    ("no_files", "its limit of 0 open files"),
+    ("long_silence", "a silent client at port 7070"),
+    ("tracer", "traced by process 1 (python3) of the container"),
+    ("closed_sender", "a local TCP peer that is closed"),
+    ("database", "the SQLite database /tmp/rows.db open outside of a volume"),
+    ("packet_pipe", "a pipe made with O_DIRECT"),
+    ("mapped_socket", "has a TCP socket mapped"),
+    ("shared_memory", "shares all of its memory"),
+    ("netlink", "a netlink socket with unread messages"),
+    ("terminal", "the terminal /dev/pts/1001"),
+    ("message_queue", "the POSIX message queue /queue"),
+    ("signals", "has queued signals"),
+    ("deleted_watch", "process 1 (python3) watches the deleted file /tmp/watched"),
+    ("watch_in_volume", "watches the deleted file /data/watched"),
+];
+
+#[test]
+fn blockers_are_reported_before_freeze() -> Result<()> {
+    with_cluster("named", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        check_dry_run_reports(cluster, "all", &BLOCKERS)?;
+        check_dry_run_reports(cluster, "jail", &[("changed_root", "has changed its root to /tmp")])?;
+        check_dry_run_reports(cluster, "headless", &[("exited_main_thread", "its main thread has exited")])?;
+        let task = &start(cluster, "late", &["late_ghost"])?;
+        let shell = ["exec", task, "--", "sh", "-c"];
+        let mut exec = check_late_blocker(cluster, task, "from outside (exec)", || {
+            let mut command = cluster.command(&shell)?;
+            let mut exec = command
+                .arg("echo; until [ -e /tmp/end ]; do sleep 1; done")
+                .stdout(Stdio::piped())
+                .spawn()?;
+            exec.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
+            Ok(exec)
+        })?;
+        touch(cluster, task, "end")?;
+        ensure!(exec.wait()?.success(), "the exec command didn't survive the aborted migration");
+        check_late_blocker(cluster, task, "the deleted file /tmp/ghost", || touch(cluster, task, "ghost"))
+    })
+}
+
+#[test]
+fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
+    with_cluster("kept", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        for (case, expected) in [
+            ("named_sender", "datagram"),
+            ("urgent_byte", "urgent"),
+            ("pending_stop", "a stop signal pending"),
+            ("forged_vdso", "has changed its vDSO"),
+            ("socket_behind_users_link", "a user's symbolic link"),
+            ("thread_of_32_bits", "in 32-bit mode"),
+        ] {
+            let task = &start(cluster, &case.replace('_', "-"), &[case])?;
+            let ended =
+                cluster.wait_for_migration(&cluster.migrate(task, &source_and_target(cluster, task)?.1)?)?;
+            ensure!(ended.failure.contains(expected), "{case}: {ended:?}");
+            wait_for_self_checks(cluster, task)?;
+        }
+        Ok(())
+    })
+}
+
+fn check_dry_run_reports(cluster: &Cluster, name: &str, cases: &[(&str, &str)]) -> Result<()> {
+    let task = start(cluster, name, &cases.iter().map(|(case, _)| *case).collect::<Vec<_>>())?;
+    let output = cluster.ctl_output(&["migrate", &task, "--dry-run"], b"")?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let missing: Vec<_> = cases.iter().filter(|(_, expected)| !text.contains(expected)).collect();
+    ensure!(missing.is_empty() && !text.contains("outside of the container"), "{missing:?}: {text}");
+    Ok(())
+}
+
+/// Calls `make` to create a blocker after pre-copy has converged, and checks that the migration aborts
+/// without freezing the task.
+fn check_late_blocker<T>(
+    cluster: &Cluster,
+    task: &str,
+    expected: &str,
+    create_blocker: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let (source, target) = source_and_target(cluster, task)?;
+    let copied = cluster.failpoint(&source, FaultPoint::SourceConverged, FaultAction::Pause)?;
+    let thawing = cluster.failpoint(&source, FaultPoint::SourceThawing, FaultAction::Pause)?;
+    let migration = cluster.migrate(task, &target)?;
+    copied.wait_reached()?;
+    let made = create_blocker()?;
+    drop(copied);
+    let failure = cluster.wait_for_migration(&migration)?.failure;
+    ensure!(failure.contains(expected) && !thawing.is_reached(), "{failure}");
+    wait_for_self_checks(cluster, task).map(|()| made)
+}
+
+/// Creates a file in the task's `/tmp`, and waits until the script has seen it.
+fn touch(cluster: &Cluster, task: &str, name: &str) -> Result<()> {
+    cluster.ctl(&["exec", task, "--", "sh", "-c", &format!(": >/tmp/{name}")])?;
+    wait_for_self_checks(cluster, task)
+}
+
+/// Starts a task that runs the `blockers.py` functions named in `cases`, and returns the task's name.
+fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
+    let container = json!({
+        "name": "main", "image": "python:3.11", "user": "0",
+        "command": ["/usr/bin/python3", "-c", include_str!("blockers.py")], "args": cases,
+        "volumes": [{"name": "data", "mountPath": "/data", "size": "16Mi"}],
+    });
+    let spec = json!({
+        "migration": {"downtimeBudget": "5s"},
+        "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
+    });
+    let manifest =
+        json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec});
+    cluster.apply(&manifest.to_string())?;
+    let task = format!("{name}-0");
+    wait_for_self_checks(cluster, &task).map(|()| task)
+}
+
+/// Waits for five more rounds of the script's self-checks, which read more from a connection than its buffers
+/// hold.
+fn wait_for_self_checks(cluster: &Cluster, task: &str) -> Result<()> {
+    let mut first = None;
+    wait::until(&format!("{task} to make progress"), WAIT_TIMEOUT, || {
+        let log = cluster.ctl(&["logs", task, "--tail", "12"])?;
+        let round: u32 = log.lines().last().and_then(|line| line.parse().ok()).context(log)?;
+        Ok((round >= *first.get_or_insert(round) + 5).then_some(()))
+    })
+}
+
+/// Returns the task's node and the other node.
+fn source_and_target(cluster: &Cluster, task: &str) -> Result<(String, String)> {
+    let home = cluster.task(task)?.node;
+    let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+    Ok((home, away))
+}

@@ -1,0 +1,107 @@
+//! Disk limits: tasks can't exhaust a node's disk, and full or frozen volumes are handled.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::disks::{FullDisk, THICK_VOLUMES};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
+use std::time::Duration;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+
+#[test]
+fn node_enforces_disk_limits_and_reserve() -> Result<()> {
+    with_disks("bounds", ClusterSize { schedulers: 1, nodes: 2 }, 128, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&shell("calm", 1, "exec sleep 9999"))?;
+        let home = cluster.wait_running("calm-0")?.node;
+        for script in [
+            "fallocate -l 70M /file",
+            "exec 3>/file; rm /file; fallocate -l 70M /dev/fd/3",
+            "cat /dev/zero >/file",
+        ] {
+            check_writer_is_killed(cluster, script).context(script)?;
+        }
+        ensure!(cluster.wait_running("calm-0")?.restarts == 0, "an unrelated task was killed");
+
+        let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+        cluster.migrate_and_wait("calm-0", &away)?;
+        cluster.ctl(&[
+            "exec",
+            "calm-0",
+            "--",
+            "sh",
+            "-c",
+            "dd if=/dev/urandom of=/file bs=1024 count=2048",
+        ])?;
+        // Leave too little space above the reserve for the file. With no space at all, the scheduler would
+        // reject the node for disk pressure.
+        let disk = rustix::fs::statvfs(cluster.data_dir(&home)?)?;
+        let reserve_kib = disk.f_bavail * disk.f_frsize / 1024 - 1024;
+        let limits = format!("[limits]\ndisk_reserve = \"{reserve_kib}Ki\"\ncontainer_files = \"1Mi\"\n");
+        cluster.configure(&home, &limits)?;
+        wait::until_ok("the migration to be rejected", WAIT_TIMEOUT, || {
+            let outcome = format!("{:?}", cluster.migrate_and_wait("calm-0", &home));
+            ensure!(outcome.contains("of disk") && outcome.contains("disk_reserve"), "{outcome}");
+            ensure!(outcome.contains("the target allows 1 MiB"), "{outcome}");
+            Ok(())
+        })
+    })
+}
+
+#[test]
+fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
+    with_disks("thick", ClusterSize { schedulers: 1, nodes: 2 }, 128, |cluster| {
+        cluster.import("busybox")?;
+        cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
+        cluster.apply(&with_volume())?;
+        let write =
+            "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file && sync -f /data";
+        for _node in 0..2 {
+            let disk = cluster.data_dir(&cluster.wait_running("db-0")?.node)?;
+            // The second write shows that the deleted file's blocks stayed allocated to the volume.
+            for _time in 0..2 {
+                let _full = FullDisk::of(&disk)?;
+                cluster.ctl(&["exec", "db-0", "--", "sh", "-c", write])?;
+            }
+            cluster.ctl(&["migrate", "db-0", "--wait"])?;
+        }
+        Ok(())
+    })
+}
+
+/// If teardown left the frozen volume's loop device behind, the leak check after the test would fail.
+#[test]
+fn teardown_removes_frozen_volume() -> Result<()> {
+    with_cluster("icy", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&with_volume())?;
+        let node = cluster.wait_running("db-0")?.node;
+        let freeze = format!("fsfreeze --freeze {}/volumes/*/files", cluster.data_dir(&node)?.display());
+        cluster.ctl(&["local", "exec", &node, "--", "sh", "-c", &freeze]).map(drop)
+    })
+}
+
+fn with_volume() -> String {
+    let volume = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
+    shell("db", 1, "exec sleep 9999").replace("resources:", volume)
+}
+
+/// Checks that a task running `script` is killed for exceeding its disk limit, and that its space is freed.
+/// The task is migrated first, because the shim of a restored container has the container's files mounted.
+fn check_writer_is_killed(cluster: &Cluster, script: &str) -> Result<()> {
+    let manifest = shell("greedy", 1, &format!("until [ -e /go ]; do sleep 0.1; done; {script}; sleep 9999"));
+    // The test disks are memory-backed, so raise the memory limit.
+    cluster.apply(&manifest.replace("restart: {", "restart: { mode: never,").replace("64Mi", "256Mi"))?;
+    cluster.wait_running("greedy-0")?;
+    cluster.ctl(&["migrate", "greedy-0", "--wait"])?;
+    let _ended = cluster.ctl(&["exec", "greedy-0", "touch", "/go"]);
+    wait::until_ok("the task to be killed and its disk space to be freed", WAIT_TIMEOUT, || {
+        let task = cluster.task("greedy-0")?;
+        ensure!(task.message.contains("outside of its volumes, and its node allows 64 MiB"), "{task:?}");
+        let disk = rustix::fs::statvfs(cluster.data_dir(&task.node)?)?;
+        ensure!(disk.f_bavail > disk.f_blocks / 2, "{} blocks are free", disk.f_bavail);
+        Ok(())
+    })?;
+    cluster.ctl(&["delete", "workload", "greedy", "--wait"]).map(drop)
+}

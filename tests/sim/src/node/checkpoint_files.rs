@@ -1,0 +1,113 @@
+//! Checkpoint files on a simulated node's disk. They survive agent restarts and reboots.
+
+use super::{Node, NodeTimer, PeerMessage, number_of_address};
+use crate::fabric::Fabric;
+use crate::kernel::{Container, Memory};
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
+use dray_model::ids::CheckpointName;
+use std::collections::BTreeMap;
+
+/// Interval between scans for missing checkpoint files.
+const FILE_SYNC_INTERVAL_MS: u64 = 400;
+
+/// A simulated checkpoint file: a container's saved counter and memory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedCheckpoint {
+    /// Digest of the file's contents.
+    pub digest: String,
+    execution_id: u64,
+    counter: u64,
+    memory: Memory,
+}
+
+impl SavedCheckpoint {
+    pub(super) fn of(container: &Container, digest: String) -> SavedCheckpoint {
+        let Container { execution_id, counter, memory, .. } = *container;
+        SavedCheckpoint { digest, execution_id, counter, memory }
+    }
+
+    /// Restores a container from this checkpoint, under a fresh execution ID that has the original's memory
+    /// write pattern.
+    pub(super) fn restore(&self, mut fresh: impl FnMut() -> u64, lease_ms: Option<u64>) -> Container {
+        let mut life = fresh();
+        while !Container::same_write_pattern(life, self.execution_id) {
+            life = fresh();
+        }
+        Container { counter: self.counter, memory: self.memory, ..Container::new(life, lease_ms) }
+    }
+}
+
+impl Node {
+    pub(super) fn sync_files(&mut self, fabric: &mut Fabric) {
+        self.after(FILE_SYNC_INTERVAL_MS, NodeTimer::SyncFiles, fabric);
+        if self.agent.is_current {
+            self.remove_unassigned_files(fabric);
+            self.fetch_missing(fabric);
+            self.replicate_volumes(fabric);
+        }
+    }
+
+    /// Removes checkpoint files that the assignment doesn't list.
+    pub(super) fn remove_unassigned_files(&mut self, fabric: &mut Fabric) {
+        let assigned = &self.assignment.checkpoints;
+        self.checkpoint_files.retain(|name, _| {
+            let wanted = assigned.contains_key(name);
+            if !wanted {
+                fabric.note(|| format!("node-{} removes {name}", self.id));
+            }
+            wanted
+        });
+    }
+
+    fn fetch_missing(&mut self, fabric: &mut Fabric) {
+        let lacks = |order: &&CheckpointAssignment| match &order.action {
+            CheckpointAction::Keep { file } => {
+                self.checkpoint_files.get(&order.checkpoint).is_none_or(|s| s.digest != file.digest)
+            }
+            CheckpointAction::Take { .. } => false,
+        };
+        let missing: Vec<CheckpointAssignment> =
+            self.assignment.checkpoints.values().filter(lacks).cloned().collect();
+        for order in missing {
+            let holders: Vec<u64> = order.holders.iter().filter_map(number_of_address).collect();
+            if let Some(holder) = fabric.rng.pick(&holders).filter(|holder| *holder != self.id) {
+                self.send_to_peer(holder, PeerMessage::FileRequest { name: order.checkpoint }, fabric);
+            }
+        }
+    }
+
+    /// Answers another agent's request for a checkpoint file.
+    pub(super) fn serve_file(&self, to: u64, name: CheckpointName, fabric: &mut Fabric) {
+        if let Some(saved) = self.checkpoint_files.get(&name).cloned() {
+            self.send_to_peer(to, PeerMessage::File { name, saved }, fabric);
+        }
+    }
+
+    /// Stores a received checkpoint file if it is still assigned and its digest matches.
+    pub(super) fn store_file(&mut self, name: CheckpointName, saved: SavedCheckpoint, fabric: &mut Fabric) {
+        let wanted = self.assignment.checkpoints.get(&name).is_some_and(|order| match &order.action {
+            CheckpointAction::Keep { file } => file.digest == saved.digest,
+            CheckpointAction::Take { .. } => false,
+        });
+        if wanted {
+            self.checkpoint_files.insert(name, saved);
+            self.act(fabric);
+        }
+    }
+
+    /// Returns a checkpoint's file if it and the files of all its bases are on this node.
+    pub(super) fn file_of(&self, name: &CheckpointName) -> Option<&SavedCheckpoint> {
+        let mut next = Some(name);
+        while let Some(name) = next {
+            let order = self.assignment.checkpoints.get(name)?;
+            let CheckpointAction::Keep { file } = &order.action else { return None };
+            self.checkpoint_files.get(name).filter(|saved| saved.digest == file.digest)?;
+            next = order.subject.base.as_ref();
+        }
+        self.checkpoint_files.get(name)
+    }
+
+    pub(super) fn digests(&self) -> BTreeMap<CheckpointName, String> {
+        self.checkpoint_files.iter().map(|(name, saved)| (name.clone(), saved.digest.clone())).collect()
+    }
+}

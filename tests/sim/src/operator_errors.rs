@@ -1,0 +1,198 @@
+//! Operator errors on the control plane. Once the cluster has converged, a simulated operator wipes scheduler
+//! disks, restores stale backups, edits `[peers]` and bootstraps again, in any order. No container may stop,
+//! and no task may run twice. Finally the operator restores the newest data, as `docs/recovery.md` describes,
+//! and the cluster must converge with the same containers.
+
+use crate::check::InvariantViolation;
+use crate::kernel::ContainerState;
+use crate::node::Node;
+use crate::scheduler::{Disk, Scheduler};
+use crate::world::World;
+use dray_model::InstanceId;
+use scheduler_core::replica::BootstrapMembers;
+use scheduler_core::state::ClusterIdentity;
+use std::collections::BTreeMap;
+
+/// State of the operator error phase: the available backups, and the containers that must survive.
+#[derive(Debug, Default)]
+pub struct OperatorErrors {
+    /// Backups of all scheduler disks, taken at different times.
+    backups: Vec<BTreeMap<u64, Disk>>,
+    /// The newest disk contents that the operator could restore.
+    newest: Disk,
+    /// The log identity of `newest`, and the term and index of its last entry.
+    newest_log: Option<(ClusterIdentity, (u64, u64))>,
+    /// Node, instance and execution ID of every container at the start of the operator error phase.
+    containers: Option<Vec<(u64, InstanceId, u64)>>,
+    may_lose_writes: bool,
+}
+
+/// How often each safeguard against operator errors was triggered.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SafeguardCounts {
+    /// Times that a node put the cluster on hold because the leader's log was stale.
+    pub holds: u64,
+    /// Times that a scheduler was quarantined because its data, or the leader's, was a stale backup.
+    pub quarantines: u64,
+    /// Agent connections rejected by the leader of a different cluster.
+    pub foreign_calls: u64,
+}
+
+impl SafeguardCounts {
+    /// Adds two sets of counts.
+    #[must_use]
+    pub fn plus(self, other: SafeguardCounts) -> SafeguardCounts {
+        SafeguardCounts {
+            holds: self.holds + other.holds,
+            quarantines: self.quarantines + other.quarantines,
+            foreign_calls: self.foreign_calls + other.foreign_calls,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum OperatorError {
+    Wipe,
+    /// Restores the backup with this index.
+    RestoreBackup(usize),
+    /// Edits `[peers]` to list only the scheduler itself.
+    EditPeers,
+    /// Stops the scheduler long enough that it misses log entries.
+    Stop,
+}
+
+impl OperatorErrors {
+    /// Takes a backup of every scheduler.
+    pub fn back_up_disks(&mut self, schedulers: &BTreeMap<u64, Scheduler>) {
+        self.backups.push(schedulers.iter().map(|(id, scheduler)| (*id, scheduler.copy_disk())).collect());
+    }
+
+    /// Whether the operator error phase has started, that is, [`run`] has been called.
+    pub fn has_started(&self) -> bool {
+        self.containers.is_some()
+    }
+
+    /// Whether losing acknowledged writes is excused: only after a backup restore or a new bootstrap, never
+    /// by wiped disks or edited configs alone.
+    pub fn may_lose_writes(&self) -> bool {
+        self.may_lose_writes
+    }
+
+    /// Checks that every container that ran before the operator errors still runs, on any node.
+    pub fn check(&self, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
+        for (node, instance, life) in self.containers.iter().flatten() {
+            // A scheduled checkpoint may freeze the container briefly, and the balancer may migrate it.
+            let is_alive = |state| {
+                matches!(state, ContainerState::Running | ContainerState::Frozen | ContainerState::Held)
+            };
+            let mut containers = nodes.values().flat_map(|node| node.kernel.containers.values());
+            if !containers.any(|container| container.execution_id == *life && is_alive(container.state)) {
+                return Err(InvariantViolation::StoppedByOperatorError {
+                    instance: instance.clone(),
+                    node: *node,
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Bootstraps a cluster from the schedulers `ids` if all of them are running, have no data, and list each
+/// other as peers.
+///
+/// # Errors
+/// Fails if a scheduler rejects the bootstrap although these conditions hold.
+pub fn bootstrap(world: &mut World, ids: &[u64]) -> Result<(), InvariantViolation> {
+    let nonce = |id: &u64| {
+        let scheduler = world.schedulers.get(id).filter(|scheduler| scheduler.peers == ids)?;
+        Some((*id, scheduler.bootstrap_nonce()?))
+    };
+    let Some(nonces) = ids.iter().map(nonce).collect() else { return Ok(()) };
+    world.fabric.note(|| format!("operator bootstraps schedulers {ids:?}"));
+    world.operator_errors.may_lose_writes |= world.operator_errors.has_started();
+    let founding = BootstrapMembers(nonces);
+    let mut members = world.schedulers.values_mut().filter(|scheduler| ids.contains(&scheduler.id));
+    members.try_for_each(|scheduler| scheduler.bootstrap(&founding, &mut world.fabric))
+}
+
+/// Injects a few operator errors, then restores the newest data on all schedulers. Fails on the first
+/// invariant violation.
+pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
+    let containers = world.nodes.values().flat_map(|node| {
+        node.kernel.containers.iter().map(|(id, container)| (node.id, id.clone(), container.execution_id))
+    });
+    world.operator_errors.containers = Some(containers.collect());
+    world.schedulers.values_mut().for_each(|scheduler| scheduler.is_tampered_with = true);
+    for _ in 0..world.fabric.rng.range(1..5) {
+        world.operator_errors.back_up_disks(&world.schedulers);
+        keep_newest(world);
+        inject_error(world);
+        run_for(world, 4_000..8_000)?;
+        for ids in [&[1, 2, 3][..], &[1], &[2], &[3]] {
+            bootstrap(world, ids)?;
+        }
+        run_for(world, 1..12_000)?;
+    }
+    keep_newest(world);
+    world.fabric.note(|| "operator restores the newest data".into());
+    for scheduler in world.schedulers.values_mut() {
+        scheduler.peers = vec![1, 2, 3];
+        scheduler.replace_disk(world.operator_errors.newest.clone(), 1_000, &mut world.fabric);
+    }
+    Ok(())
+}
+
+fn run_for(world: &mut World, ms: std::ops::Range<u64>) -> Result<(), InvariantViolation> {
+    let end_ms = world.fabric.now_ms + world.fabric.rng.range(ms);
+    world.run_until(end_ms)
+}
+
+/// Saves the most advanced log that contains every position the nodes have seen: either a running
+/// scheduler's, or the one saved earlier.
+fn keep_newest(world: &mut World) {
+    let World { nodes, schedulers, operator_errors, .. } = world;
+    let is_complete = |identity: &ClusterIdentity| {
+        let has_all = nodes.values().all(|node| identity.check_contains(node.seen().as_ref()).is_ok());
+        has_all && identity.hold().is_none()
+    };
+    for scheduler in schedulers.values() {
+        let Some(replica) = &scheduler.replica else { continue };
+        let (identity, last) = (replica.state().identity(), replica.last_entry());
+        let kept = operator_errors.newest_log.as_ref().filter(|(identity, _)| is_complete(identity));
+        if is_complete(identity) && kept.is_none_or(|(_, kept)| last >= *kept) {
+            (operator_errors.newest, operator_errors.newest_log) =
+                (scheduler.copy_disk(), Some((identity.clone(), last)));
+        }
+    }
+}
+
+/// Applies one random kind of operator error to one, two or all three schedulers.
+fn inject_error(world: &mut World) {
+    let World { fabric, operator_errors, schedulers, .. } = world;
+    let copy = usize::try_from(fabric.rng.range(0..operator_errors.backups.len() as u64)).unwrap_or(0);
+    let kinds = [
+        OperatorError::Wipe,
+        OperatorError::RestoreBackup(copy),
+        OperatorError::RestoreBackup(copy),
+        OperatorError::EditPeers,
+        OperatorError::Stop,
+    ];
+    let accident = fabric.rng.pick(&kinds).unwrap_or(OperatorError::Wipe);
+    let affected = if fabric.rng.chance(300) { 0b111 } else { fabric.rng.range(1..8) };
+    for scheduler in schedulers.values_mut().filter(|scheduler| affected >> (scheduler.id - 1) & 1 == 1) {
+        fabric.note(|| format!("operator error on scheduler-{}: {accident:?}", scheduler.id));
+        let away_ms = fabric.rng.range(100..3_500);
+        match accident {
+            OperatorError::Wipe => scheduler.replace_disk(Disk::default(), away_ms, fabric),
+            OperatorError::RestoreBackup(copy) => {
+                operator_errors.may_lose_writes = true;
+                scheduler.replace_disk(operator_errors.backups[copy][&scheduler.id].clone(), away_ms, fabric);
+            }
+            OperatorError::EditPeers => {
+                scheduler.peers = vec![scheduler.id];
+                scheduler.crash(Some(away_ms), fabric);
+            }
+            OperatorError::Stop => scheduler.crash(Some(20_000), fabric),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Cross-kernel migration: a task migrates to a VM with a newer kernel and back. The dry run must warn about
+//! migrating to the older kernel.
+
+use crate::cluster::{SHORT_TIMEOUT, VmCluster};
+use crate::counter::GuestCounter;
+use crate::machine::Kernel;
+use crate::steps::{
+    TASK, VmTestEnv, check_precopy, client_summary, migration_summary, only_runs_on, redis_address,
+};
+use anyhow::{Context, Result, ensure};
+
+/// The VM with the newer kernel. `OLD_KERNEL_NODE` runs Debian 12's stock kernel.
+const NEW_KERNEL_NODE: &str = "machine-3";
+const OLD_KERNEL_NODE: &str = "machine-1";
+
+pub(crate) fn migrates_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
+    lab.cluster.ensure_on()?;
+    let task = lab.cluster.await_running(TASK, None)?;
+    if task.node == NEW_KERNEL_NODE {
+        lab.cluster.migrate(TASK, OLD_KERNEL_NODE)?;
+    }
+    let release = ensure_newer_kernel(lab)?;
+    let cluster = &lab.cluster;
+    let task = cluster.await_running(TASK, None)?;
+    let counter = GuestCounter::start(cluster.guest(2)?, redis_address(task.ip))?;
+    let forth = cluster.migrate(TASK, NEW_KERNEL_NODE)?;
+    check_precopy(&forth).context("migration to the newer kernel")?;
+    let back = migrate_to_older_kernel(cluster, &release)?;
+    let tally = counter.stop()?;
+    Ok(format!("to {release}: {}; back: {back}; {}", migration_summary(&forth), client_summary(&tally)))
+}
+
+/// Reboots machine 3 into the newer kernel if necessary, and returns the kernel release.
+fn ensure_newer_kernel(lab: &mut VmTestEnv) -> Result<String> {
+    if lab.cluster.machine(3)?.kernel() != Kernel::Backports {
+        lab.cluster.guest(3)?.run("sync", SHORT_TIMEOUT)?;
+        lab.cluster.machine(3)?.power_on(Kernel::Backports)?;
+        lab.cluster.machine(3)?.await_boot()?;
+    }
+    let release = lab.cluster.guest(3)?.run("uname -r", SHORT_TIMEOUT)?.trim().to_owned();
+    ensure!(release == Kernel::Backports.version(&lab.images)?, "machine runs unexpected kernel {release}");
+    lab.cluster.await_nodes(3)?;
+    Ok(release)
+}
+
+/// Checks that the dry run warns about the older kernel, then migrates the task using only features that both
+/// kernels have.
+fn migrate_to_older_kernel(cluster: &VmCluster, release: &str) -> Result<String> {
+    let older = cluster.guest(1)?.run("uname -r", SHORT_TIMEOUT)?;
+    let warning = format!("the target's kernel {} is older than the source's {release}", older.trim());
+    let output = cluster.ctl(&format!("migrate {TASK} --to {OLD_KERNEL_NODE} --dry-run"))?;
+    ensure!(
+        collapse_whitespace(&output).contains(&warning),
+        "dry run output lacks the warning {warning:?}: {output}"
+    );
+    let before = cluster.await_running(TASK, Some(NEW_KERNEL_NODE))?;
+    let migration = cluster.migrate(TASK, OLD_KERNEL_NODE)?;
+    let after = cluster.await_running(TASK, Some(OLD_KERNEL_NODE))?;
+    ensure!(after.restarts == before.restarts, "task was restarted by the migration");
+    only_runs_on(cluster, &[OLD_KERNEL_NODE])?;
+    check_precopy(&migration).context("migration to the older kernel")?;
+    Ok(migration_summary(&migration))
+}
+
+/// Collapses whitespace, to undo line wrapping in table output.
+fn collapse_whitespace(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
