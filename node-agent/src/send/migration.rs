@@ -28,7 +28,7 @@ use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::dirty::{DirtyPageTracker, TrackingEngine};
 use container_checkpoint::preflight::deferred::DeferAcceptPorts;
 use container_checkpoint::verify::VerifyMode;
-use dray_linux::clock::unix_us;
+use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -84,11 +84,6 @@ pub(super) struct TransferFailure {
 impl TransferFailure {
     pub(super) fn new(cause: anyhow::Error, frozen: bool) -> TransferFailure {
         TransferFailure { cause, frozen, stats: MigrationStats::default() }
-    }
-
-    /// Adds the pre-copy statistics to the failure.
-    fn with_precopy_stats(self, copied: &PrecopyStats) -> TransferFailure {
-        TransferFailure { stats: copied.merge_into(MigrationStats::default()), ..self }
     }
 }
 
@@ -179,6 +174,7 @@ pub(super) async fn preflight(
 }
 
 /// Statistics of the pre-copy phase.
+#[derive(Default)]
 struct PrecopyStats {
     rounds: Vec<PreCopyRound>,
     throttle_percent: u32,
@@ -202,75 +198,82 @@ pub(super) struct OutgoingTransfer<'a> {
 }
 
 impl OutgoingTransfer<'_> {
+    /// Runs the transfer. Its result has the pre-copy statistics, whichever phase fails.
     pub(super) async fn run(&self) -> Result<MigrationStats, TransferFailure> {
-        let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
-        let (left, copied) = self.precopy(&throttle).await.map_err(failed_while_running)?;
-        let left = left.map_err(|cause| failed_while_running(cause).with_precopy_stats(&copied))?;
-        let dumped =
-            self.freeze(left, &throttle).await.map_err(|failure| failure.with_precopy_stats(&copied))?;
-        let carried = self.send_final_state(dumped).await;
-        let stats = carried.map_err(|cause| TransferFailure::new(cause, true).with_precopy_stats(&copied))?;
-        Ok(copied.merge_into(stats))
+        let mut precopy_stats = PrecopyStats::default();
+        match self.run_phases(&mut precopy_stats).await {
+            Ok(stats) => Ok(precopy_stats.merge_into(stats)),
+            Err(failure) => {
+                Err(TransferFailure { stats: precopy_stats.merge_into(MigrationStats::default()), ..failure })
+            }
+        }
     }
 
-    /// Runs the pre-copy phase, which can be canceled at any time. Returns the statistics even if pre-copy
-    /// fails.
-    async fn precopy(&self, throttle: &Throttle) -> Result<(Result<RemainingState>, PrecopyStats)> {
-        let outbox = &self.stream.outbox;
-        let costs = self.source.history.costs(&self.id.task, &self.request.to);
-        let tracker = |engine, one: &DumpCandidate| {
-            let tracker = DirtyPageTracker::new(engine, one.spec.freezer.clone());
-            if self.request.migration.is_some() { tracker.with_files() } else { tracker }
-        };
-        let track =
-            |engine| self.subject.all().map(|one| (one.member.number, tracker(engine, one))).collect();
-        let rules = rules(self.request.params).end_before(
-            self.request.deadline_ms,
-            unix_us() / 1000,
-            CHUNK_BYTES as u64,
-        );
-        let mut precopy = Precopy {
-            source: self.source.clone(),
-            id: self.id.clone(),
-            migration: self.request.migration.clone(),
+    async fn run_phases(&self, precopy_stats: &mut PrecopyStats) -> Result<MigrationStats, TransferFailure> {
+        let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
+        let precopy = self.prepare_precopy(&throttle).map_err(failed_while_running)?;
+        let remaining = self.precopy(precopy, precopy_stats).await.map_err(failed_while_running)?;
+        let dumped = self.freeze(remaining, &throttle).await?;
+        self.send_final_state(dumped).await.map_err(|cause| TransferFailure::new(cause, true))
+    }
+
+    fn prepare_precopy(&self, throttle: &Throttle) -> Result<Precopy> {
+        let Self { source, id, request, subject, stream, .. } = self;
+        let costs = source.history.costs(&id.task, &request.to);
+        let rules = rules(request.params).end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64);
+        let migration_id = request.migration.as_ref().map(|assignment| assignment.migration);
+        Ok(Precopy {
+            source: MigrationSource::clone(source),
+            id: InstanceId::clone(id),
+            migration: request.migration.clone(),
             connections: self.connections(),
-            stream: self.stream.clone(),
-            memory: engine(self.request.params)
-                .map(|engine| MemorySender::new(track(engine), outbox.clone())),
-            trees: FileSender::open(self.source, self.id, &self.subject, outbox)?,
+            stream: stream.clone(),
+            memory: engine(request.params).map(|engine| self.memory_sender(engine)),
+            trees: FileSender::open(source, id, subject, &stream.outbox)?,
             throttle: throttle.clone(),
             converge: PrecopyController::new(rules, costs.bandwidth),
-            reporter: ProgressReporter::new(
-                &self.source.transfers,
-                self.request.migration.as_ref().map(|m| m.migration),
-                outbox,
-            ),
+            reporter: ProgressReporter::new(&source.transfers, migration_id, &stream.outbox),
             cancel: self.cancel.clone(),
             deferring: DeferAcceptPorts {
-                init: self.subject.spec.init,
-                ports: self.subject.report.defer_accept_ports.clone(),
+                init: subject.spec.init,
+                ports: subject.report.defer_accept_ports.clone(),
             },
             wait_for_closed_sockets: self.waits_for_closed_sockets(),
             fixed_freeze_cost: costs.fixed,
             rounds: Vec::new(),
             reported_converged: false,
             throttle_percent: 0,
-        };
-        let to = self.request.to.clone();
-        let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
-        let history = self.source.history.clone();
-        let copied = self.source.machine.blocking(move |_| {
-            let result = precopy.run();
-            if result.is_ok() && !precopy.rounds.is_empty() {
-                history.record_bandwidth(&to, precopy.converge.bandwidth());
-            }
-            let postcopy_threshold_bytes =
-                is_postcopy.then(|| precopy.converge.budget_bytes(precopy.fixed_freeze_cost));
-            let Precopy { memory, trees, rounds, throttle_percent, .. } = precopy;
-            let left = result.map(|()| RemainingState { memory, postcopy_threshold_bytes, trees });
-            Ok((left, PrecopyStats { rounds, throttle_percent }))
+        })
+    }
+
+    /// Tracks the dirty pages of every container of the task.
+    fn memory_sender(&self, engine: TrackingEngine) -> MemorySender {
+        let trackers = self.subject.all().map(|container| {
+            let tracker = DirtyPageTracker::new(engine, container.spec.freezer.clone());
+            (
+                container.member.number,
+                if self.request.migration.is_some() { tracker.with_files() } else { tracker },
+            )
         });
-        copied.await
+        MemorySender::new(trackers.collect(), self.stream.outbox.clone())
+    }
+
+    /// Copies memory and files while the task runs. Can be canceled at any time, and fills in `stats` even then.
+    async fn precopy(&self, mut precopy: Precopy, stats: &mut PrecopyStats) -> Result<RemainingState> {
+        let (result, precopy) = self.source.machine.blocking(move |_| Ok((precopy.run(), precopy))).await?;
+        let Precopy { memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, .. } = precopy;
+        *stats = PrecopyStats { rounds, throttle_percent };
+        if let Err(error) = result {
+            // Dropping the senders releases the task's page tracking, which can take long.
+            tokio::task::spawn_blocking(move || drop((memory, trees))).await?;
+            return Err(error);
+        }
+        if !stats.rounds.is_empty() {
+            self.source.history.record_bandwidth(&self.request.to, converge.bandwidth());
+        }
+        let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
+        let postcopy_threshold_bytes = is_postcopy.then(|| converge.budget_bytes(fixed_freeze_cost));
+        Ok(RemainingState { memory, postcopy_threshold_bytes, trees })
     }
 
     /// Returns whether the freeze must wait for closed sockets to finish sending. Not for checkpoints, which
