@@ -423,6 +423,9 @@ impl State {
     /// Marks as affected a task's node and the nodes that the task is migrating between.
     pub(super) fn affect_task(&mut self, task: &Task) {
         self.concerned.nodes.extend(task.node.clone());
+        // The node that replicates the slot's volumes must learn when they become idle. After a failover, it isn't the task's node.
+        let replicated = self.tables.volumes.of_slot(&task.id).filter(|volume| volume.replica.is_some());
+        self.concerned.nodes.extend(replicated.map(|volume| volume.node.clone()));
         self.concerned.checkpoints |= task.restore.is_some();
         self.affect_migration_nodes(|migration| migration.task == task.id);
     }
