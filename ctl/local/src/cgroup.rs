@@ -53,37 +53,7 @@ pub(crate) fn lower_cpu_weight(dirs: &[PathBuf]) -> Result<()> {
 
 /// The directories of a process's cgroup, given the contents of its `mountinfo` and `cgroup` files.
 fn own_dirs(mountinfo: &str, own: &str) -> Vec<PathBuf> {
-    let mounts = mountinfo.lines().filter_map(cgroup_mount);
-    let dir = |(point, options): (&str, &str)| {
-        let path = own.lines().find_map(|line| {
-            let mut fields = line.splitn(3, ':').skip(1);
-            let (controllers, path) = (fields.next()?, fields.next()?);
-            same_hierarchy(controllers, options).then_some(path)
-        })?;
-        Some(Path::new(point).join(path.trim_start_matches('/')))
-    };
-    mounts.filter_map(dir).collect()
-}
-
-/// Parses a `mountinfo` line into the mount point and options of a cgroup mount. The options are empty for
-/// cgroup v2.
-fn cgroup_mount(line: &str) -> Option<(&str, &str)> {
-    let (left, right) = line.split_once(" - ")?;
-    let point = left.split(' ').nth(4)?;
-    let mut right = right.split(' ');
-    match right.next()? {
-        "cgroup" => Some((point, right.nth(1)?)),
-        "cgroup2" => Some((point, "")),
-        _ => None,
-    }
-}
-
-/// Whether the controllers of a `/proc/self/cgroup` line match the mount with these options.
-fn same_hierarchy(controllers: &str, options: &str) -> bool {
-    match controllers {
-        "" => options.is_empty(),
-        controllers => controllers.split(',').all(|one| options.split(',').any(|option| option == one)),
-    }
+    dray_linux::mountinfo::mounts(mountinfo).filter_map(|mount| mount.cgroup_dir(own)).collect()
 }
 
 /// Kills all processes in these cgroups and their descendants, then removes the cgroups. Missing cgroups are

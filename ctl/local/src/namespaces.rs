@@ -196,13 +196,7 @@ fn is_mount_point(path: &Path) -> Result<bool> {
 fn mount_points() -> Result<Vec<PathBuf>> {
     let table =
         fs::read_to_string("/proc/thread-self/mountinfo").context("failed to read the mount table")?;
-    Ok(table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape).collect())
-}
-
-/// Unescapes a path from `mountinfo`, where the kernel writes space, tab, newline and backslash in octal.
-fn unescape(field: &str) -> PathBuf {
-    let plain = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    plain.iter().fold(field.to_owned(), |text, (from, to)| text.replace(from, to)).into()
+    Ok(dray_linux::mountinfo::mounts(&table).map(|mount| mount.point).collect())
 }
 
 /// Runs `work` on a temporary thread, so that it can switch namespaces without affecting the caller.

@@ -3,4 +3,5 @@
 pub mod bpf;
 pub mod clock;
 pub mod file;
+pub mod mountinfo;
 pub mod perf;

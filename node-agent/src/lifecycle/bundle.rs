@@ -121,7 +121,7 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
         ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
         if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path) {
             bail!(
-                "submount {below} of the host path would not be visible in the container: allow it as a separate host path, and unmount it here"
+                "submount {below:?} of the host path would not be visible in the container: allow it as a separate host path, and unmount it here"
             );
         }
         Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
@@ -130,9 +130,10 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
 }
 
 /// Finds a mount point strictly below `dir` (proc_pid_mountinfo(5)).
-fn mounted_below<'m>(mountinfo: &'m str, dir: &Path) -> Option<&'m str> {
-    let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-    points.find(|point| Path::new(point).starts_with(dir) && Path::new(point) != dir)
+fn mounted_below(mountinfo: &str, dir: &Path) -> Option<PathBuf> {
+    dray_linux::mountinfo::mounts(mountinfo)
+        .map(|mount| mount.point)
+        .find(|point| point.starts_with(dir) && point != dir)
 }
 
 fn image_config(machine: &Machine, image: Option<&ImageAssignment>) -> Result<ImageConfig> {
@@ -278,9 +279,14 @@ mod tests {
 
     #[test]
     fn finds_submounts() {
-        let mounts = "21 1 8:1 / / rw - ext4 x rw\n30 21 0:5 / /srv rw - tmpfs x rw\n31 30 0:6 / /srv/disk1 rw - tmpfs x rw\n";
-        for (dir, below) in [("/srv", Some("/srv/disk1")), ("/srv/disk1", None), ("/srv/disk", None)] {
-            assert_eq!(mounted_below(mounts, Path::new(dir)), below, "{dir}");
+        let mounts = "21 1 8:1 / / rw - ext4 x rw\n30 21 0:5 / /srv rw - tmpfs x rw\n31 30 0:6 / /srv/disk1 rw - tmpfs x rw\n32 21 0:7 / /a\\040b/c rw - tmpfs x rw\n";
+        for (dir, below) in [
+            ("/srv", Some("/srv/disk1")),
+            ("/srv/disk1", None),
+            ("/srv/disk", None),
+            ("/a b", Some("/a b/c")),
+        ] {
+            assert_eq!(mounted_below(mounts, Path::new(dir)), below.map(PathBuf::from), "{dir}");
         }
     }
 

@@ -1,4 +1,5 @@
 //! Finds the cgroups of the calling process.
+use dray_linux::mountinfo;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -11,51 +12,13 @@ pub(crate) fn own_cgroups(dirs: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
 
 /// Returns this process's cgroup directory in the hierarchy that contains `dir`, by matching the mount to a
 /// line of `/proc/self/cgroup` (proc_pid_mountinfo(5), cgroups(7)).
-pub(crate) fn own_cgroup(dir: &Path, table: &str, mounts: &str) -> io::Result<PathBuf> {
-    let missing = || io::Error::other(format!("{} is not in a mounted cgroup hierarchy", dir.display()));
-    let mount = mounts
-        .lines()
-        .filter_map(CgroupMount::parse)
-        .filter(|mount| dir.starts_with(mount.point))
-        .max_by_key(|mount| mount.point.len())
-        .ok_or_else(missing)?;
-    let line = table.lines().filter_map(|line| line.split_once(':')).find_map(|(_, rest)| {
-        let (names, path) = rest.split_once(':')?;
-        mount.is_for(names).then_some(path)
-    });
-    let path = line.ok_or_else(missing)?;
-    let below = Path::new(path).strip_prefix(mount.root).map_err(|_| missing())?;
-    Ok(Path::new(mount.point).join(below))
-}
-
-/// A mounted cgroup hierarchy.
-pub(crate) struct CgroupMount<'a> {
-    root: &'a str,
-    point: &'a str,
-    unified: bool,
-    options: &'a str,
-}
-
-impl<'a> CgroupMount<'a> {
-    fn parse(line: &'a str) -> Option<Self> {
-        let (left, right) = line.split_once(" - ")?;
-        let mut left = left.split(' ').skip(3);
-        let mut right = right.split(' ');
-        let unified = match right.next()? {
-            "cgroup2" => true,
-            "cgroup" => false,
-            _ => return None,
-        };
-        Some(Self { root: left.next()?, point: left.next()?, unified, options: right.nth(1)? })
-    }
-
-    /// Whether a line of `/proc/self/cgroup` with these controllers belongs to this hierarchy.
-    fn is_for(&self, names: &str) -> bool {
-        if self.unified {
-            return names.is_empty();
-        }
-        names.split(',').any(|name| !name.is_empty() && self.options.split(',').any(|option| option == name))
-    }
+fn own_cgroup(dir: &Path, table: &str, mounts: &str) -> io::Result<PathBuf> {
+    let innermost = mountinfo::mounts(mounts)
+        .filter(|mount| dir.starts_with(&mount.point))
+        .max_by_key(|mount| mount.point.as_os_str().len());
+    innermost
+        .and_then(|mount| mount.cgroup_dir(table))
+        .ok_or_else(|| io::Error::other(format!("{} is not in a mounted cgroup hierarchy", dir.display())))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 pub mod manifest;
 pub mod preflight;
+mod proc;
 pub mod spec;
 pub mod validation;
 pub mod verify;

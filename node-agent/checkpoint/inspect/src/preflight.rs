@@ -152,7 +152,7 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
         terminals::ProcessTerminals::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>()).ok()
     };
     let blockers = terminals::blockers(&processes.iter().filter_map(read).collect::<Vec<_>>());
-    blockers.into_iter().map(|(process, blocker)| Blocker::Terminal { process, problem: blocker }).collect()
+    blockers.into_iter().map(|(process, cause)| Blocker::Terminal { process, cause }).collect()
 }
 
 fn gather(init: i32, freezer: &Freezer) -> Result<ContainerFacts, PreflightError> {

@@ -2,6 +2,7 @@
 //!
 //! Parsing is separate from file access, so tests can cover layouts that the test machine doesn't have.
 
+use dray_linux::mountinfo::{MountEntry, mounts};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
@@ -174,7 +175,7 @@ fn offered_by_v2(mount_point: &Path) -> String {
 fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path) -> String) -> Cgroup {
     let paths = parse_memberships(memberships);
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
-    for mount in mountinfo.lines().filter_map(parse_mount) {
+    for mount in mounts(mountinfo).filter_map(cgroup_mount) {
         let mut controllers = match mount.version {
             CgroupVersion::V1 => v1_controllers(&mount.options),
             CgroupVersion::V2 => parse_v2_controllers(&v2_controllers(&mount.point)),
@@ -223,7 +224,7 @@ fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
 struct CgroupMount<'a> {
     version: CgroupVersion,
     /// The part of the hierarchy that is mounted.
-    root: &'a str,
+    root: PathBuf,
     point: PathBuf,
     /// The superblock options. On v1 they include the controller names.
     options: Vec<&'a str>,
@@ -243,24 +244,23 @@ impl CgroupMount<'_> {
                 path.strip_suffix(AGENT_LEAF).map_or(path, |parent| parent.trim_end_matches('/'))
             }
         };
-        let inside = Path::new(path).strip_prefix(self.root).unwrap_or(Path::new(""));
+        let inside = Path::new(path).strip_prefix(&self.root).unwrap_or(Path::new(""));
         if inside.as_os_str().is_empty() { self.point.clone() } else { self.point.join(inside) }
     }
 }
 
-/// Parses a mountinfo line if it is a cgroup mount:
-/// `id parent dev root point opts [tags] - type source superopts`.
-fn parse_mount(line: &str) -> Option<CgroupMount<'_>> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut right = right.split(' ');
-    let version = match right.next()? {
+fn cgroup_mount(mount: MountEntry<'_>) -> Option<CgroupMount<'_>> {
+    let version = match mount.fs_type {
         "cgroup" => CgroupVersion::V1,
         "cgroup2" => CgroupVersion::V2,
         _other => return None,
     };
-    let options = right.nth(1).unwrap_or_default().split(',').collect();
-    let mut left = left.split(' ').skip(3);
-    Some(CgroupMount { version, root: left.next()?, point: PathBuf::from(left.next()?), options })
+    Some(CgroupMount {
+        version,
+        root: mount.root,
+        point: mount.point,
+        options: mount.super_options.split(',').collect(),
+    })
 }
 
 fn v1_controller(option: &str) -> Option<Controller> {

@@ -1,6 +1,8 @@
 //! Collects the facts that the preflight checks need about a container's processes from `/proc`. Evaluating
 //! them is left to a separate module.
 
+use crate::proc::{Fields, ProcDir};
+use dray_linux::mountinfo::{self, MountEntry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -15,7 +17,6 @@ use super::report::Name;
 use super::target::kibibytes;
 pub(super) use budget::MemoryBudget;
 use checkpoint_fixups::locks;
-use checkpoint_process::bounded;
 use descriptor::descriptors;
 pub(super) use descriptor::{Descriptor, SocketFacts};
 pub(super) use memory::{MemoryUsage, limit};
@@ -115,22 +116,24 @@ pub(super) struct Mount {
 /// [`memory()`]).
 pub(super) fn process(pid: i32, budget: &mut MemoryBudget) -> io::Result<ProcessFacts> {
     let base = PathBuf::from(format!("/proc/{pid}"));
-    let status = status(pid)?;
-    let number = |name: &str| last_number(&status, name);
+    let dir = ProcDir::of(pid)?;
+    let status = dir.read("status")?;
+    let fields = Fields::of(&status);
+    let number = |name| fields.innermost(name).cast_signed();
     Ok(ProcessFacts {
         pid,
-        name: name_in(&status, pid),
-        parent: number("PPid").unwrap_or(0),
-        session: number("NSsid").unwrap_or(0),
-        tracer: number("TracerPid").filter(|thread| *thread != 0).map_or(0, process_of),
-        has_many_signals: has_many_signals(pid, &status),
-        open_files_max: open_files_max(&base),
+        name: name_in(&fields, pid),
+        parent: number("PPid"),
+        session: number("NSsid"),
+        tracer: Some(number("TracerPid")).filter(|thread| *thread != 0).map_or(0, process_of),
+        has_many_signals: has_many_signals(pid, &fields),
+        open_files_max: open_files_max(&dir),
         bits32: is_32_bit(&base),
         memory: MemoryUsage::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
         namespaces: namespaces(&base)?,
         descriptors: descriptors(pid, &base, budget)?,
-        mappings: mappings(&base, budget)?,
+        mappings: mappings(&dir, &base, budget)?,
     })
 }
 
@@ -141,33 +144,24 @@ pub(super) fn memory(pid: i32) -> MemoryUsage {
 
 /// Reads the command name of a process and its PID inside the container.
 pub fn name(pid: i32) -> Name {
-    name_in(&status(pid).unwrap_or_default(), pid)
+    name_in(&Fields::of(&status(pid).unwrap_or_default()), pid)
 }
 
-fn name_in(status: &str, pid: i32) -> Name {
-    let command = field(status, "Name").unwrap_or_default().to_owned();
-    Name { pid: last_number(status, "NSpid").unwrap_or(pid), command }
+fn name_in(status: &Fields<'_>, pid: i32) -> Name {
+    let inner_pid = Some(status.innermost("NSpid").cast_signed()).filter(|pid| *pid != 0);
+    Name { pid: inner_pid.unwrap_or(pid), command: status.get("Name").to_owned() }
 }
 
 fn status(pid: i32) -> io::Result<String> {
-    fs::read_to_string(format!("/proc/{pid}/status"))
-}
-
-/// Returns the value from the `name: value` line of `text`.
-fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
-}
-
-fn last_number(status: &str, name: &str) -> Option<i32> {
-    field(status, name)?.split_whitespace().last()?.parse().ok()
+    ProcDir::of(pid)?.read("status")
 }
 
 fn process_of(thread: i32) -> i32 {
-    status(thread).ok().and_then(|status| last_number(&status, "Tgid")).unwrap_or(thread)
+    status(thread).map_or(thread, |status| Fields::of(&status).innermost("Tgid").cast_signed())
 }
 
-fn has_many_signals(pid: i32, status: &str) -> bool {
-    let queued = field(status, "SigQ").and_then(|value| value.split('/').next()?.parse::<u64>().ok());
+fn has_many_signals(pid: i32, status: &Fields<'_>) -> bool {
+    let queued = status.get("SigQ").split('/').next().and_then(|count| count.parse::<u64>().ok());
     let threads =
         || procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten();
     // Only real-time signals (32 and up) can be queued more than once.
@@ -177,8 +171,8 @@ fn has_many_signals(pid: i32, status: &str) -> bool {
             .any(|of| (of.sigpnd | of.shdpnd) >> 31 != 0)
 }
 
-fn open_files_max(base: &Path) -> Option<u64> {
-    let limits = fs::read_to_string(base.join("limits")).ok()?;
+fn open_files_max(dir: &ProcDir) -> Option<u64> {
+    let limits = dir.read("limits").ok()?;
     limits
         .lines()
         .find_map(|line| line.strip_prefix("Max open files"))?
@@ -210,8 +204,8 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
 }
 
 /// Returns a process's mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
-fn mappings(base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Mapping>> {
-    let text = bounded::read_to_string(base.join("maps"))?;
+fn mappings(dir: &ProcDir, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Mapping>> {
+    let text = dir.read("maps")?;
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in text.lines() {
@@ -252,26 +246,14 @@ fn device(meta: &Metadata) -> Option<Device> {
 
 /// Returns the mounts visible to a process (proc_pid_mountinfo(5)).
 pub(super) fn mounts(pid: i32) -> io::Result<Vec<Mount>> {
-    let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
-    Ok(table.lines().filter_map(mount).collect())
-}
-
-fn mount(line: &str) -> Option<Mount> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut left = left.split(' ');
-    Some(Mount {
-        id: left.next()?.parse::<u64>().ok()?,
-        device: left.nth(1)?.to_owned(),
-        point: PathBuf::from(unescaped(left.nth(1)?)),
-        kind: right.split(' ').next()?.to_owned(),
-    })
-}
-
-/// Decodes the octal escapes that mountinfo uses for space, tab, newline and backslash.
-fn unescaped(text: &str) -> String {
-    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
-        .into_iter()
-        .fold(text.to_owned(), |text, (code, plain)| text.replace(code, plain))
+    let table = ProcDir::of(pid)?.read("mountinfo")?;
+    let mount = |MountEntry { id, point, fs_type, device, .. }| Mount {
+        id,
+        point,
+        kind: fs_type.into(),
+        device: device.into(),
+    };
+    Ok(mountinfo::mounts(&table).map(mount).collect())
 }
 
 /// Returns the file locks of all processes on the node (proc_locks(5)).
@@ -282,13 +264,6 @@ pub(super) fn locks() -> io::Result<Vec<locks::LockEntry>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_mountinfo_line() {
-        let found = mount(r"36 35 98:0 /r /mnt\040x rw,noatime master:1 - ext3 /dev/root rw").unwrap();
-        assert_eq!((found.id, found.device.as_str(), found.kind.as_str()), (36, "98:0", "ext3"));
-        assert_eq!(found.point, Path::new("/mnt x"));
-    }
 
     #[test]
     fn parses_maps_lines() {
@@ -314,5 +289,12 @@ mod tests {
             fd.socket
                 .is_some_and(|socket| (socket.family, socket.protocol) == (libc::AF_INET, libc::IPPROTO_UDP))
         }));
+    }
+
+    #[test]
+    fn reads_a_process_whose_name_is_not_utf8() {
+        fs::write("/proc/thread-self/comm", b"a\xff").unwrap();
+        let thread = rustix::thread::gettid().as_raw_nonzero().get();
+        assert_eq!(name(thread).command, "a\u{fffd}");
     }
 }

@@ -4,12 +4,14 @@
 //! [`crate::validation`] has already validated the CRIU images. This module queries the kernel for what CRIU
 //! actually restored, so that a forged image gains nothing if the validator and CRIU parse it differently.
 
+use dray_linux::mountinfo::mounts;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use super::container::{Container, Fields, ProcDir, Process, inspect_each};
+use super::container::{Container, Process, inspect_each};
 use super::snapshot::Snapshot;
+use crate::proc::{Fields, ProcDir};
 use crate::spec::MountSource;
 use crate::validation::RestoreSecurityContext;
 
@@ -93,16 +95,16 @@ fn mount_violation(
     given: &[MountSource],
 ) -> Option<String> {
     // If several mounts share a mount point, the last one is on top.
-    let mounted: BTreeMap<String, &str> =
-        mounts(mountinfo).map(|(point, options)| (unescaped(point), options)).collect();
-    let options = |path: &Path| path.to_str().and_then(|path| mounted.get(path));
+    let mounted: BTreeMap<PathBuf, &str> =
+        mounts(mountinfo).map(|mount| (mount.point, mount.options)).collect();
+    let options = |path: &Path| mounted.get(path);
     let root = Path::new("/");
     let is_known = |path: &Path| {
         path == root
             || given.iter().any(|mount| mount.path == path)
             || security_context.kernel_mounts.keys().any(|kernels| path.starts_with(kernels))
     };
-    let unknown = mounted.keys().find(|point| !is_known(Path::new(point)));
+    let unknown = mounted.keys().find(|point| !is_known(point));
     let mut read_only = security_context
         .read_only_paths
         .iter()
@@ -113,18 +115,6 @@ fn mount_violation(
     (unknown.map(|point| format!("the container has an unexpected mount at {point:?}")))
         .or_else(|| writable.map(|path| format!("read-only path {} is writable", path.display())))
         .or_else(|| visible.map(|path| format!("masked path {} is visible", path.display())))
-}
-
-/// Returns the mount point and options of each mount (proc_pid_mountinfo(5)).
-pub(super) fn mounts(mountinfo: &str) -> impl Iterator<Item = (&str, &str)> {
-    mountinfo
-        .lines()
-        .map(|line| line.split(' ').skip(4))
-        .filter_map(|mut fields| fields.next().zip(fields.next()))
-}
-
-fn unescaped(point: &str) -> String {
-    point.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Access to a frozen container through `/proc`, and translation between host and container PIDs, UIDs and
 //! GIDs.
 
+use crate::proc::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::num::NonZero;
 use std::os::fd::OwnedFd;
 use std::panic::resume_unwind;
@@ -10,13 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use rustix::buffer::spare_capacity;
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use super::snapshot::{FactSubject, Snapshot};
 use checkpoint_memory::dirty::processes;
-use checkpoint_process::bounded::TEXT_BYTES_MAX;
 use checkpoint_process::freezer::Freezer;
 
 /// Maximum number of threads that inspect a container in parallel.
@@ -25,9 +22,6 @@ const INSPECTION_THREADS_MAX: usize = 8;
 /// Time limit for each phase of an inspection. The container controls how much there is to inspect and stays
 /// frozen throughout.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Read buffer size for files in `/proc`.
-const READ_BYTES: usize = 4096;
 
 /// The overflow ID that the kernel shows for a UID or GID that isn't mapped in the container.
 const NOBODY: u32 = 65534;
@@ -134,106 +128,6 @@ impl IdMap {
 
 fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
     id.checked_sub(from).filter(|offset| *offset < count).map(|offset| to + offset)
-}
-
-/// An open directory under `/proc`. Resolving its path again for each file would take longer than reading the
-/// file.
-pub(super) struct ProcDir {
-    dir: OwnedFd,
-    path: String,
-}
-
-impl ProcDir {
-    /// The placeholder that [`ProcDir::link`] returns for a deleted file.
-    pub(super) const DELETED: &str = "a deleted file";
-
-    /// Opens the `/proc` directory of a process or thread.
-    pub(super) fn of(pid: i32) -> io::Result<Self> {
-        Self::open(format!("/proc/{pid}"))
-    }
-
-    pub(super) fn subdir(&self, name: impl Display) -> io::Result<Self> {
-        Self::open(format!("{}/{name}", self.path))
-    }
-
-    fn open(path: String) -> io::Result<Self> {
-        let dir = openat(CWD, &path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-        Ok(Self { dir: dir.map_err(|errno| failed(&path, "", errno))?, path })
-    }
-
-    pub(super) fn read(&self, name: &str) -> io::Result<String> {
-        let failed = |errno| failed(&self.path, name, errno);
-        let file = openat(&self.dir, name, OFlags::CLOEXEC, Mode::empty()).map_err(failed)?;
-        let mut bytes = Vec::with_capacity(READ_BYTES);
-        while rustix::io::read(&file, spare_capacity(&mut bytes)).map_err(failed)? > 0 {
-            if bytes.len() as u64 > TEXT_BYTES_MAX {
-                return Err(failed(rustix::io::Errno::FBIG));
-            }
-            bytes.reserve(READ_BYTES / 2);
-        }
-        Ok(String::from_utf8(bytes)
-            .unwrap_or_else(|odd| String::from_utf8_lossy(odd.as_bytes()).into_owned()))
-    }
-
-    /// Returns a symlink's target as printable ASCII. Deleted files get a placeholder, because CRIU may
-    /// rename them.
-    pub(super) fn link(&self, name: &str) -> io::Result<String> {
-        let target =
-            readlinkat(&self.dir, name, Vec::new()).map_err(|errno| failed(&self.path, name, errno))?;
-        let target = target.as_bytes();
-        let is_deleted = target.ends_with(b" (deleted)") && !target.starts_with(b"/memfd:");
-        Ok(if is_deleted { Self::DELETED.to_owned() } else { target.escape_ascii().to_string() })
-    }
-
-    /// Like [`ProcDir::link`], but describes a file with several hard links by its size. CRIU maps all hard
-    /// links of a file, such as the busybox applets, under one name.
-    pub(super) fn mapped(&self, name: &str) -> io::Result<String> {
-        let (path, stat) = (self.link(name)?, self.stat(name)?);
-        let has_others = stat.st_nlink > 1 && path != Self::DELETED;
-        Ok(if has_others { format!("a file of {} bytes with several names", stat.st_size) } else { path })
-    }
-
-    pub(super) fn stat(&self, name: &str) -> io::Result<Stat> {
-        statat(&self.dir, name, AtFlags::empty()).map_err(|errno| failed(&self.path, name, errno))
-    }
-
-    /// Lists the directory entries that have numeric names.
-    pub(super) fn numeric_entries(&self) -> io::Result<Vec<i32>> {
-        let mut numbers = Vec::new();
-        for entry in Dir::read_from(&self.dir)? {
-            numbers.extend(entry?.file_name().to_str().ok().and_then(|name| name.parse::<i32>().ok()));
-        }
-        Ok(numbers)
-    }
-}
-
-fn failed(dir: &str, name: &str, errno: rustix::io::Errno) -> io::Error {
-    io::Error::new(errno.kind(), format!("failed to read {dir}/{name}: {errno}"))
-}
-
-/// The `Name: value` lines of a file such as `/proc/PID/status`.
-pub(super) struct Fields<'a>(Vec<(&'a str, &'a str)>);
-
-impl<'a> Fields<'a> {
-    pub(super) fn of(text: &'a str) -> Self {
-        Self(text.lines().filter_map(|line| line.split_once(':')).collect())
-    }
-
-    /// Returns a field's value, or an empty string if the kernel doesn't provide the field.
-    pub(super) fn get(&self, name: &str) -> &'a str {
-        self.0.iter().find(|field| field.0 == name).map_or("", |field| field.1.trim())
-    }
-
-    /// Returns the last number in a field. For `NSpid` and similar fields, that is the ID inside the
-    /// container.
-    pub(super) fn innermost(&self, name: &str) -> u32 {
-        self.get(name).rsplit('\t').next().and_then(|last| last.parse().ok()).unwrap_or(0)
-    }
-
-    pub(super) fn bits(&self, name: &str) -> io::Result<u64> {
-        u64::from_str_radix(self.get(name), 16)
-            .map_err(|_| io::Error::other(format!("missing or invalid field {name} in the process status")))
-    }
 }
 
 /// Runs `look` on all items in parallel and returns the results in item order.

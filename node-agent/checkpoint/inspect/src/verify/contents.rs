@@ -15,7 +15,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::VerifyError;
-use super::container::{Container, ProcDir, Process, Side};
+use super::container::{Container, Process, Side};
+use crate::proc::ProcDir;
 use checkpoint_memory::dirty::maps::may_be_old_vdso;
 use checkpoint_memory::dirty::{PageBatch, PageReadError, read_pages};
 use checkpoint_process::bounded;

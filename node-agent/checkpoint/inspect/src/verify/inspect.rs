@@ -19,10 +19,11 @@ use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::{io, thread};
 
-use super::container::{Container, ProcDir, Process, inspect_each};
+use super::container::{Container, Process, inspect_each};
 use super::snapshot::{FactSubject, OBJECT, Snapshot};
 use super::{Row, options};
 use crate::manifest::StdioPipes;
+use crate::proc::ProcDir;
 use objects::{ObjectContext, OpenObject};
 
 pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";

@@ -10,9 +10,9 @@ use std::os::fd::BorrowedFd;
 use rustix::net::netdevice::name_to_index;
 
 use super::Row;
-use super::container::ProcDir;
 use super::options::Socket;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
+use crate::proc::ProcDir;
 use checkpoint_process::sys::socket;
 
 /// The size of `struct sockaddr_storage`.

@@ -20,13 +20,14 @@ use rustix::net::{connect, connect_unspec, getsockname};
 use rustix::process::Pid;
 use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
 
-use super::container::{Container, Fields, ProcDir, on_own_thread};
+use super::container::{Container, on_own_thread};
 use super::inspect::namespaces::{LINK, directory};
 use super::inspect::process::{COREDUMP_FILTER, LIMITS};
 use super::inspect::sockets::ERROR;
 use super::inspect::threads::{CPU_AFFINITY, IO_PRIORITY, TIMER_SLACK};
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use super::{Row, ipc, multicast, options, timers};
+use crate::proc::{Fields, ProcDir};
 use checkpoint_process::inject::inject_syscalls;
 use checkpoint_process::sys::sched;
 

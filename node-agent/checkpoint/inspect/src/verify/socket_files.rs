@@ -16,9 +16,10 @@ use std::{fs, io};
 use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
 
 use super::Row;
-use super::container::{Container, ProcDir};
+use super::container::Container;
 use super::inspect::namespaces::directory;
 use super::snapshot::{Fact, FactSubject, Snapshot};
+use crate::proc::ProcDir;
 use checkpoint_criu::image::MAGIC_BYTES;
 use checkpoint_criu::wire::{self, MalformedMessage, RawMessage};
 use checkpoint_process::inject::{InjectionSession, inject_syscalls};

@@ -1,5 +1,6 @@
 //! Collects facts about the open file descriptors of a process.
 
+use crate::proc::Fields;
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
-use super::{Device, MemoryBudget, deleted_bytes, device, field};
+use super::{Device, MemoryBudget, deleted_bytes, device};
 use crate::preflight::database;
 use crate::preflight::deferred::DeferAcceptListener;
 use checkpoint_fixups::{locks, sockets, watches};
@@ -95,7 +96,7 @@ pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut MemoryBudget) -> i
             device: device(&meta),
             is_semaphore: number(&info, SEMAPHORE) == Some(1),
             socket,
-            flags: field(&info, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok()).unwrap_or(0),
+            flags: i32::from_str_radix(Fields::of(&info).get("flags"), 8).unwrap_or(0),
             terminal: number(&info, "tty-index"),
             watched: info.lines().filter_map(watched).collect(),
             defer_accept: duplicate.and_then(DeferAcceptListener::of),
@@ -132,7 +133,7 @@ fn watched(line: &str) -> Option<(String, u64)> {
 
 /// Parses a numeric field of `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
 fn number(info: &str, name: &str) -> Option<u64> {
-    field(info, name)?.parse().ok()
+    Fields::of(info).get(name).parse().ok()
 }
 
 #[cfg(test)]

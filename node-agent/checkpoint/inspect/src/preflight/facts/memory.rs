@@ -82,20 +82,9 @@ fn v1_limit(pid: i32) -> io::Result<Option<PathBuf>> {
 }
 
 fn v1_dir(groups: &str, mounts: &str) -> Option<PathBuf> {
-    let has_memory = |list: &str| list.split(',').any(|controller| controller == "memory");
-    let group = groups.lines().find_map(|line| {
-        let mut parts = line.splitn(3, ':').skip(1);
-        parts.next().filter(|controllers| has_memory(controllers))?;
-        parts.next()
-    })?;
-    mounts.lines().find_map(|line| {
-        let (left, right) = line.split_once(" - ")?;
-        let mut kind = right.split(' ');
-        (kind.next()? == "cgroup" && has_memory(kind.nth(1)?)).then_some(())?;
-        let mut left = left.split(' ').skip(3);
-        let (root, point) = (left.next()?, left.next()?);
-        Some(Path::new(point).join(Path::new(group).strip_prefix(root).ok()?))
-    })
+    dray_linux::mountinfo::mounts(mounts)
+        .filter(|mount| mount.has_super_option("memory"))
+        .find_map(|mount| mount.cgroup_dir(groups))
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use std::io;
 
 use super::objects::{OpenObject, ProcessFd};
+use crate::proc::ProcDir;
 use crate::verify::Row;
-use crate::verify::container::{ProcDir, Process};
+use crate::verify::container::Process;
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
 use checkpoint_fixups::locks::LockEntry;
 

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, io};
 
+use crate::proc::ProcDir;
 use crate::verify::Row;
-use crate::verify::container::{ProcDir, Process, Side};
+use crate::verify::container::{Process, Side};
 use crate::verify::snapshot::{FactSubject, Snapshot};
 use checkpoint_process::ranges::PAGE_BYTES;
 use checkpoint_process::vmas::{self, VM_FLAG_NAMES};

@@ -1,12 +1,13 @@
 //! Records the state of a container's namespaces, whether or not any process uses that state.
 
+use dray_linux::mountinfo::{MountEntry, mounts};
 use std::io;
 use std::os::fd::OwnedFd;
 
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
 
-use crate::verify::confinement::mounts;
-use crate::verify::container::{Container, ProcDir};
+use crate::proc::ProcDir;
+use crate::verify::container::Container;
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use crate::verify::{Row, ipc};
 
@@ -42,9 +43,14 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
 }
 
 fn record_mounts(mountinfo: &str, into: &mut Snapshot) {
-    for (point, options) in mounts(mountinfo) {
+    for MountEntry { point, options, .. } in mounts(mountinfo) {
         let flags = join_values(options.split(',').filter(|option| MOUNT_FLAGS.contains(option)));
-        into.record(Row::Namespaces, FactSubject::Container, format_args!("the mount at {point}"), flags);
+        into.record(
+            Row::Namespaces,
+            FactSubject::Container,
+            format_args!("the mount at {}", point.as_os_str().as_encoded_bytes().escape_ascii()),
+            flags,
+        );
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::io;
 
+use crate::proc::ProcDir;
 use crate::verify::Row;
-use crate::verify::container::{Container, ProcDir, Process};
+use crate::verify::container::{Container, Process};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use checkpoint_process::sys::sched;
 

@@ -5,12 +5,13 @@ use std::io;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity};
 
+use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
-use crate::verify::container::{Container, Fields, IdMap, ProcDir, Process, Side};
+use crate::verify::container::{Container, IdMap, Process, Side};
 use crate::verify::snapshot::{FactSubject, NAME, Snapshot, join_values};
 use checkpoint_process::sys::sched;
 
-pub(in crate::verify) const CPU_AFFINITY: &str = "the set of processors";
+pub(in crate::verify) const CPU_AFFINITY: &str = "the CPU affinity";
 pub(in crate::verify) const IO_PRIORITY: &str = "the I/O priority";
 pub(in crate::verify) const TIMER_SLACK: &str = "timerslack_ns";
 
