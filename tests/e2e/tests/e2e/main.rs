@@ -8,6 +8,7 @@ mod bundle;
 mod checkpoints;
 mod compose;
 mod disk_limits;
+mod docs;
 mod encryption;
 mod endpoints;
 mod engine;
