@@ -1,4 +1,4 @@
-# Every task of this repository. `make` alone lists them. Run as root: containers, namespaces and CRIU are real.
+# `make` alone lists the targets. Run as root: containers, namespaces and CRIU are real.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -6,17 +6,18 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-builtin-rules
 
 TOOLS := $(CURDIR)/target/tools
+export PATH := $(PATH):$(TOOLS)/bin
 DENY := $(firstword $(shell command -v cargo-deny) $(TOOLS)/bin/cargo-deny)
 
 # Where the traces for `make replay` are. They are not part of the repository.
 TRACES ?= ../shared/traces
 
-PROGRAMS := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e
+BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-e2e \
 	--bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench replay clean
+.PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -24,11 +25,11 @@ help: ## list the targets
 setup: ## prepare this machine: packages, a CRIU that works here (deploy/setup-host.sh)
 	deploy/setup-host.sh
 
-images: setup ## make the example images in target/images
+images: setup ## build the example images in target/images
 	examples/images/build.sh
 	examples/images/build.sh python
 
-demo: images ## a hot node is relieved by itself; Redis moves there and back, a leader dies, PostgreSQL is drained under pgbench; a table of it all
+demo: images ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover
 	cargo build --locked --release $(DEMO)
 	target/release/dray-demo
 
@@ -36,37 +37,37 @@ sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for othe
 	cargo build --locked --release -p dray-sim
 	target/release/dray-sim --first $(or $(FIRST),1) --seeds $(or $(SEEDS),10000)
 
-soak: images ## moves of mixed programs, each with a random fault (N=MOVES, FIRST=SEED)
-	cargo build --locked --release $(PROGRAMS)
+soak: images ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED)
+	cargo build --locked --release $(BINARIES)
 	target/release/dray-soak --moves $(or $(N),50) --first $(or $(FIRST),1)
 
 test: images ## run every test: unit, simulation, end to end
-	command -v restic >/dev/null || apt-get -qq --yes --no-install-recommends install restic >/dev/null
-	for tool in docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils; do \
-		command -v $${tool%:*} >/dev/null || apt-get -qq --yes --no-install-recommends install $${tool#*:} >/dev/null; done
+	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils
 	tests/run.sh
 
 test-all: test test-upgrade programs campaigns test-vm ## everything, also what takes hours
 
 campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages
-	cargo build --locked --release $(PROGRAMS)
+	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
 
 test-upgrade: images ## upgrade a running cluster to a simulated next release, under clients
-	cargo build --locked $(PROGRAMS)
+	cargo build --locked $(BINARIES)
 	cargo test --locked -p dray-e2e --test upgrade
 
 test-vm: images ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, TIER=cluster)
 	tests/vm/run.sh $(TIER)
 
-programs: setup ## move real programs under load, ten times each (docs/compatibility.md; images of 180 MB)
+programs: setup ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
 	examples/images/build.sh --all
-	cargo build --locked $(PROGRAMS)
+	cargo build --locked $(BINARIES)
 	if cargo nextest --version >/dev/null 2>&1; \
 		then cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast; \
 		else cargo test --locked -p dray-e2e --test programs; fi
 
-lint: ## formatting, lints and documentation, with warnings denied
+lint: ## formatting, spelling, retired words, clippy and rustdoc, with warnings denied
+	command -v typos >/dev/null || python3 -m pip install --quiet --target $(TOOLS) typos || cargo install --locked --root $(TOOLS) typos-cli
+	typos
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items
@@ -77,17 +78,19 @@ check: lint $(DENY) ## lint, and the licences and sources of dependencies
 $(TOOLS)/bin/cargo-deny:
 	cargo install --locked --root $(TOOLS) cargo-deny
 
-bench: images ## figures beside plain CRIU, podman and runc (target/bench/report.json)
-	for peer in runc podman docker-registry; do command -v $$peer >/dev/null || apt-get -qq --yes --no-install-recommends install $$peer >/dev/null; done
-	command -v dockerd >/dev/null || apt-get -qq --yes --no-install-recommends install docker.io >/dev/null
-	command -v dnsmasq >/dev/null || apt-get -qq --yes --no-install-recommends install dnsmasq-base >/dev/null
-	cargo build --locked --release $(PROGRAMS)
+bench: images ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
+	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base
+	cargo build --locked --release $(BINARIES)
 	target/release/dray-bench
 	$(MAKE) replay
 
 replay: ## the balancer on traces of real clusters (TRACES=DIRECTORY), and the time of a round with 5,000 nodes
 	cargo build --locked --release -p dray-sim
 	target/release/dray-replay $(TRACES)
+
+book: ## render docs/ into target/book
+	command -v mdbook >/dev/null || cargo install --locked --root $(TOOLS) mdbook
+	mdbook build
 
 clean: ## remove what was built
 	cargo clean
