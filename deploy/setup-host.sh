@@ -120,7 +120,7 @@ check_machine() {
     local id version
     id=$(. /etc/os-release && echo "${ID-}")
     version=$(. /etc/os-release && echo "${VERSION_ID-}")
-    say machine "$id $version, Linux $(uname -r), $(uname -m), $(nproc) processors"
+    say machine "$id $version, Linux $(uname -r), $(uname -m), $(nproc) CPUs"
     [[ $id == debian && $version == 12 ]] || note "made for Debian 12; elsewhere the packages may differ"
 }
 

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds once, runs every test of the workspace and ends with one line: "N passed, N failed".
-# A table before it shows how long each tier took, and how long it may take on two processors. Being over it is no failure.
+# A table before it shows how long each tier took, and how long it may take on two CPUs. Being over it is no failure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

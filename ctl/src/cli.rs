@@ -25,13 +25,13 @@ Examples:
   clusterctl local up
 
   # Deploy a manifest and wait until its tasks are ready
-  clusterctl apply -f redis.yaml --wait
+  clusterctl apply -f redis.yaml
 
   # List tasks and the nodes they run on
   clusterctl get tasks
 
   # Live-migrate a task to another node
-  clusterctl migrate redis-0 --to node-2 --wait
+  clusterctl migrate redis-0 --to node-2
 
   # Follow the logs of a task
   clusterctl logs -f redis-0

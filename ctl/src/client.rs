@@ -142,7 +142,7 @@ fn socket(path: &std::path::Path) -> anyhow::Result<SchedulerChannel> {
     Ok(SchedulerChannel { name: path.display().to_string(), channel: endpoint.connect_lazy() })
 }
 
-/// Creates a TLS channel to a scheduler at `RESTIC_HOST:PORT`.
+/// Creates a TLS channel to a scheduler at `HOST:PORT`.
 fn tcp(credentials: &Credentials, server: &str) -> anyhow::Result<SchedulerChannel> {
     let malformed =
         || anyhow::anyhow!("invalid server address {server:?}: must be HOST:PORT, e.g. 10.0.0.5:7000");

@@ -23,7 +23,7 @@ pub(crate) struct Connection {
     /// Path to the Unix socket of a local scheduler [env: DRAY_SOCKET]
     #[arg(long, global = true, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
-    /// Directory containing ca.pem, cert.pem and key.pem [env: DRAY_CONTEXT]
+    /// Directory containing ca.pem, cert.pem and key.pem [env: DRAY_CERT_DIR]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) cert_dir: Option<PathBuf>,
     /// Path to the cluster's CA certificate (overrides ca.pem)
@@ -47,7 +47,7 @@ pub(crate) enum Endpoints {
     Sockets(Vec<PathBuf>),
     /// TCP addresses of schedulers, and the TLS certificates to connect with.
     Servers {
-        /// The address of each scheduler, as `RESTIC_HOST:PORT`.
+        /// The address of each scheduler, as `HOST:PORT`.
         servers: Vec<String>,
         files: tls::CertificateFiles,
     },

@@ -159,7 +159,7 @@ fn migrate_wait_survives_broken_watch() {
     let schedulers = Schedulers::new().with(migrating(wire::MigrationPhase::Cleaned, "", &watches));
     let (code, out, err) = schedulers.run("migrate redis-0 --to node-2 --wait");
     assert_eq!(code, 0, "{err}");
-    assert!(out.contains("redis-0 runs on node-2"), "{out}");
+    assert!(out.contains("redis-0 migrated to node-2"), "{out}");
     // A full list, then a resume from the synced index, then a full list again after compaction.
     assert_eq!(watches.all(), [0, 7, 0]);
 }
@@ -186,7 +186,7 @@ fn migrate_wait_fails_on_abort() {
     let script = migrating(wire::MigrationPhase::Aborted, "cancelled by the user", &watches);
     let (code, out, err) = Schedulers::new().with(script).run("migrate redis-0 --wait");
     assert_eq!(code, 1);
-    assert!(out.ends_with("redis-0 runs on node-1 as before\n"), "{out}");
+    assert!(out.ends_with("redis-0 is still running on node-1\n"), "{out}");
     assert!(err.contains("warning: migration/m-1 was aborted: cancelled by the user"), "{err}");
     let watches = Recorder::default();
     let script = migrating(wire::MigrationPhase::Aborted, "cancelled by the user", &watches);
@@ -223,7 +223,7 @@ fn migrate_group_sends_one_request_and_waits() {
     let (code, out, err) = schedulers.run(line);
     assert_eq!(code, 0, "{err}");
     assert!(out.contains("migration/m-1: db-0 from node-1 to node-2 in g-1"), "{out}");
-    assert!(out.contains("db-0 runs on node-2") && out.contains("web-0 runs on node-2"), "{out}");
+    assert!(out.contains("db-0 migrated to node-2") && out.contains("web-0 migrated to node-2"), "{out}");
     let (tasks, target, policy) = recorded.all().remove(0);
     assert_eq!((tasks, target.as_str()), (vec!["web-0".to_owned(), "db-0".to_owned()], "node-2"));
     assert_eq!((policy.downtime_budget_ms, policy.on_timeout()), (50, wire::OnTimeout::Force));
@@ -250,16 +250,16 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
     assert_eq!(asked.all(), ["a-0", "b-0", "c-0"]);
     assert_eq!(code, 1);
     assert!(
-        out.contains("migration/m-a-0 begun: a-0") && out.contains("migration/m-c-0 begun: c-0"),
+        out.contains("migration/m-a-0 started: a-0") && out.contains("migration/m-c-0 started: c-0"),
         "{out}"
     );
-    assert!(err.contains("warning: b-0 does not move: b-0 does not run (NotMovable)"), "{err}");
-    assert!(err.contains("begun all the same: migration/m-a-0, migration/m-c-0"), "{err}");
+    assert!(err.contains("warning: cannot migrate b-0: b-0 does not run (NotMovable)"), "{err}");
+    assert!(err.contains("were still started: migration/m-a-0, migration/m-c-0"), "{err}");
     let (code, out, err) =
         Schedulers::new().with(script(asked.clone())).run("migrate --no-wait b-0 b-0 -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, json["items"].as_array().map(Vec::len)), (1, Some(0)), "{err}");
-    assert!(err.contains("no migration has begun"), "{err}");
+    assert!(err.contains("no migrations were started"), "{err}");
     let (code, out, err) = Schedulers::new().with(script(asked)).run("migrate --no-wait b-0");
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.starts_with("error: b-0 does not run (NotMovable)"), "{err}");
@@ -290,9 +290,9 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
         |blocked| Script { preflight: Box::new(move |_| Ok(response(blocked))), ..Default::default() };
     let (code, out, _) = Schedulers::new().with(script(false)).run("migrate redis-0 --dry-run");
     assert_eq!(code, 0);
-    assert!(out.starts_with("redis-0 from node-1 to node-2 could begin (dry run)\n"), "{out}");
+    assert!(out.starts_with("redis-0 can be migrated from node-1 to node-2 (dry run)\n"), "{out}");
     assert!(out.contains("3 processes with 64Mi of memory"), "{out}");
-    assert!(out.contains("freeze: at least about 60.0 ms of the budget of 100ms;"), "{out}");
+    assert!(out.contains("freeze time: at least 60.0 ms of the 100ms budget;"), "{out}");
     let (code, out, _) = Schedulers::new().with(script(true)).run("migrate redis-0 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, json["findings"][0]["severity"].as_str()), (1, Some("blocker")));
@@ -320,7 +320,7 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
     let output = child.wait_with_output().unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(130), "{err}");
-    assert!(err.contains("migration/m-1 goes on"), "{err}");
+    assert!(err.contains("migration/m-1 is still in progress"), "{err}");
     assert!(err.contains("clusterctl cancel m-1"), "{err}");
 }
 
@@ -360,7 +360,7 @@ fn drain_completes_when_no_task_is_running() {
     for (moves, expected) in [(true, 0), (false, 1)] {
         let schedulers = Schedulers::new().with(draining(vec![("web-0", Running)], moves));
         let (code, _, err) = schedulers.run("drain node-1 --dry-run");
-        assert!(code == expected && err.contains("inside of tasks"), "{err}");
+        assert!(code == expected && err.contains("tasks were not inspected"), "{err}");
     }
 }
 
@@ -371,7 +371,12 @@ fn drain_continues_after_client_stops_waiting() {
     assert!(code == 0 && out.starts_with("node/node-1 draining\n") && !out.contains("drained"), "{out}");
     let (code, _, err) = Schedulers::new().with(script()).run("drain node-1 --timeout 2s");
     assert_eq!(code, 1);
-    assert!(err.ends_with("waiting for it took longer than 2s: 1 to move from node-1\n"), "{err}");
+    assert!(
+        err.ends_with(
+            "timed out after 2s waiting for node/node-1 (still draining): 1 left to migrate from node-1\n"
+        ),
+        "{err}"
+    );
     let schedulers = Schedulers::new().with(script());
     let mut child =
         schedulers.clusterctl("drain node-1").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -383,7 +388,10 @@ fn drain_continues_after_client_stops_waiting() {
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let mut last = String::new();
     stderr.read_to_string(&mut last).unwrap();
-    assert_eq!(last, "node/node-1 goes on draining; `clusterctl uncordon node-1` ends it\n", "after {first}");
+    assert_eq!(
+        last, "node/node-1 is still draining; to cancel, run `clusterctl uncordon node-1`\n",
+        "after {first}"
+    );
     assert_eq!(child.wait().unwrap().code(), Some(130));
 }
 
@@ -418,7 +426,7 @@ fn rebalance_prints_plan_and_projected_load() {
         }),
         ..Default::default()
     };
-    let (code, out, err) = Schedulers::new().with(script()).run("rebalance --moves 1 --dry-run");
+    let (code, out, err) = Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run");
     assert_eq!(
         out,
         "\
@@ -433,9 +441,9 @@ node-3   0%    10%         20%      20%
     );
     assert_eq!(
         (code, err.as_str()),
-        (0, "more tasks may be worth moving, but --moves 1 allows no more at once\n")
+        (0, "reached the limit of --max-migrations 1; more tasks may benefit from migration\n")
     );
-    let (_, json, _) = Schedulers::new().with(script()).run("rebalance --moves 1 --dry-run -o json");
+    let (_, json, _) = Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(
         (&json["migrations"][0]["task"], &json["nodes"][1]["after"]["cpuPermille"]),
@@ -462,7 +470,7 @@ fn apply_wait_reports_pending_and_exited_tasks() {
     };
     for (phase, expected) in [
         (wire::TaskPhase::Pending, "0 of 1 ready; redis-0 is Pending: no node has room"),
-        (wire::TaskPhase::Exited, "task/redis-0 has ended (exit code 0) and won't be started again"),
+        (wire::TaskPhase::Exited, "task/redis-0 exited with code 0 and will not be restarted"),
     ] {
         let schedulers = Schedulers::new().with(script(phase));
         let file = manifest(&schedulers, &["redis"]);
@@ -485,7 +493,7 @@ fn delete_continues_past_errors_and_reports_them() {
     assert_eq!((code, out.as_str()), (1, "workload/a deleted\nworkload/c deleted\n"));
     assert_eq!(err, "error: there is no workload b (UnknownWorkload)\n");
     let (code, _, err) = schedulers.run("delete task a-0");
-    let why = "error: a task can't be deleted; these can: workloads, nodes, checkpoints, images, volumes, secrets, configs\n";
+    let why = "error: cannot delete objects of kind task; supported kinds: workloads, nodes, checkpoints, images, volumes, secrets, configs\n";
     assert_eq!((code, err.as_str()), (2, why));
 }
 
@@ -504,7 +512,10 @@ fn noop_migrate_succeeds_and_rejection_names_flag() {
         ..Default::default()
     });
     let (code, out, err) = schedulers.run("migrate --no-wait -l app=redis --to node-2");
-    assert_eq!((code, out.as_str(), err.as_str()), (0, "", "all of these tasks run on node-2 already\n"));
+    assert_eq!(
+        (code, out.as_str(), err.as_str()),
+        (0, "", "all selected tasks are already running on node-2\n")
+    );
     let (code, _, err) = schedulers.run("migrate --no-wait redis-0 --copy-timeout 1ms");
     assert_eq!((code, err.as_str()), (1, "error: --copy-timeout: 1ms is out of range (Invalid)\n"));
 }

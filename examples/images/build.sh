@@ -16,7 +16,7 @@ usage: ${0##*/} [--force] [--all | IMAGE...]
 Makes OCI layout tars in target/images, each from its recipe. Images: $(recipes | tr '\n' ' ')
 
   --all     all of them; without it and without names: ${example_images[*]}
-  --force   make them anew, with the archive's current packages
+  --force   rebuild them, with the archive's current packages
 EOF
 }
 

@@ -65,7 +65,7 @@ impl NodeActor {
     ) -> Result<NodeActor> {
         let machine = parts.lifecycle.machine.clone();
         let persisted =
-            StateStore::open(machine.config.data_dir.join("ledger"), machine.config.run_dir.clone())?;
+            StateStore::open(machine.config.data_dir.join("state"), machine.config.run_dir.clone())?;
         let state = persisted.read()?;
         if let Some(place) = state.membership.place {
             machine.join(place).await?;

@@ -14,13 +14,14 @@ case ${1-} in kernel | cluster)
     ;;
 esac
 
-# Of the runtime's tests those that depend most on the kernel; all of the network's and the volumes'; all of the checkpoint's, but for those of cost.
+# The runtime's tests that depend most on the kernel, and all network, volume, checkpoint and Linux wrapper tests except the cost measurements.
 build_tests() {
     local test='cargo test --locked --no-run --message-format=json'
     $test -p container-runtime --test=limits --test=lifecycle --test=migrate
     $test -p container-network --test=network
     $test -p container-volume --lib --test=volume
     $test -p container-checkpoint --lib --test='[!f]*' --test=files
+    $test -p 'checkpoint-*' -p dray-linux --lib
     $test -p dray-e2e --test=e2e
 }
 

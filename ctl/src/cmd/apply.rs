@@ -33,7 +33,7 @@ Examples:
   clusterctl apply -f redis.yaml
 
   # Apply all manifests in a directory and wait up to 2 minutes
-  clusterctl apply -f manifests/ --wait --timeout 2m
+  clusterctl apply -f manifests/ --timeout 2m
 
   # Preview the changes
   clusterctl apply -f redis.yaml --dry-run --diff

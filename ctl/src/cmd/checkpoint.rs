@@ -44,7 +44,7 @@ Examples:
   clusterctl checkpoint restore redis-0-57
 
   # Restore a task and wait until it is running
-  clusterctl checkpoint restore redis-0-57 --wait
+  clusterctl checkpoint restore redis-0-57
 
   # Start a new workload from a checkpoint
   clusterctl checkpoint restore redis-0-57 --as redis-copy

@@ -269,7 +269,7 @@ impl DrainTracker<'_> {
                 self.reassigned.extend(self.on_node.take(&task.id))
             }
             WatchEvent::Updated(object) | WatchEvent::Removed(object) => {
-                drop(self.on_node.remove(&object.name()))
+                self.on_node.remove(&object.name());
             }
             WatchEvent::Synced => self.tasks_synced = true,
             WatchEvent::Restarted => (self.on_node, self.tasks_synced) = (BTreeSet::new(), false),

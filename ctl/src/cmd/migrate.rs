@@ -25,7 +25,7 @@ use tonic::Status;
 const EXAMPLES: &str = "\
 Examples:
   # Migrate a task to node-2 and show its progress
-  clusterctl migrate redis-0 --to node-2 --wait
+  clusterctl migrate redis-0 --to node-2
 
   # Let the scheduler choose the target node
   clusterctl migrate redis-0
@@ -34,7 +34,7 @@ Examples:
   clusterctl migrate redis-0 --to node-2 --dry-run
 
   # Migrate tasks as a group: either all of them migrate or none does
-  clusterctl migrate web-0 db-0 --group --wait
+  clusterctl migrate web-0 db-0 --group
   clusterctl migrate -l app=shop --group --to node-2
 
   # Use pre-copy and aim for at most 50ms of downtime
@@ -44,7 +44,7 @@ Examples:
   clusterctl migrate redis-0 --copy-timeout 30m --on-timeout force --bandwidth 50Mi
 
   # Print the result as JSON
-  clusterctl migrate redis-0 --to node-2 --wait -o json
+  clusterctl migrate redis-0 --to node-2 -o json
 
 --mode, --downtime-budget, --copy-timeout, --on-timeout and --bandwidth override the workload's
 `migration` settings for this migration. See docs/migration.md.
@@ -55,7 +55,7 @@ Each node handles a limited number of concurrent migrations, so a migration may 
 Without --group, tasks are migrated independently. If a migration is rejected, the others still
 start and the exit code is 1.
 
-With --wait, the exit code is 1 if a migration is aborted; the task then keeps running on its source
+The exit code is 1 if a migration is aborted; the task then keeps running on its source
 node. Ctrl-C only stops waiting; the migration continues.";
 
 #[derive(Debug, clap::Args)]

@@ -17,7 +17,7 @@ Examples:
   clusterctl restart redis
 
   # Restart two workloads and wait until they are ready
-  clusterctl restart redis web --wait
+  clusterctl restart redis web
 
 Each task is stopped and recreated from its image; the next one follows once all others are running.
 A task loses its memory and filesystem changes, but keeps its volumes, name and IP address.";

@@ -33,7 +33,7 @@ The last 10 revisions are kept. To roll back to one, run `clusterctl rollout und
 const UNDO_EXAMPLES: &str = "\
 Examples:
   # Roll back to the previous revision and wait
-  clusterctl rollout undo web --wait
+  clusterctl rollout undo web
 
   # Roll back to revision 3
   clusterctl rollout undo web --to 3

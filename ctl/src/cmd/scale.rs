@@ -15,7 +15,7 @@ Examples:
   clusterctl scale redis --replicas 3
 
   # Stop all tasks of two workloads
-  clusterctl scale redis web --replicas 0 --wait
+  clusterctl scale redis web --replicas 0
 
 When scaling down, the highest-numbered tasks are removed first. Their volumes are kept.";
 

@@ -135,20 +135,20 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {tcp: {port: 80}, timeout: 1m}",
-        "11:40: spec.template.containers[0].healthcheck.timeout: 1m is longer than the interval (10s)",
+        "11:40: spec.template.containers[0].healthcheck.timeout: 1m must not be longer than the interval (10s)",
     ),
     // Validation errors.
     ("apiVersion: dray/v1", "apiVersion: v1", "1:1: apiVersion: unsupported version \"v1\": must be dray/v1"),
-    ("  replicas: 1", "  replicas: 99999", "7:3: spec.replicas: 99999 is more than 10000"),
+    ("  replicas: 1", "  replicas: 99999", "7:3: spec.replicas: 99999 exceeds the maximum of 10000"),
     (
         "  name: redis",
         "  name: Redis",
-        "4:3: metadata.name: \"Redis\": use 1 to 52 of a-z, 0-9 and '-', beginning and ending with a letter or digit",
+        "4:3: metadata.name: invalid name \"Redis\": must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit",
     ),
     (
         "cpu: 500m",
         "cpu: lots",
-        "13:25: spec.template.containers[0].resources.limits.cpu: \"lots\" is not an amount of cpu: write 250m, 1 or 1.5",
+        "13:25: spec.template.containers[0].resources.limits.cpu: invalid CPU quantity \"lots\": use a value such as 250m, 1 or 1.5",
     ),
     (
         "memory: 64Mi",
@@ -158,12 +158,12 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "  template:",
         "  migration: {timeout: 5}\n  template:",
-        "8:24: spec.migration.timeout: \"5\" is not a duration: write 250ms, 10s or 1m 30s",
+        "8:24: spec.migration.timeout: invalid duration \"5\": use a value such as 250ms, 10s or 1m 30s",
     ),
     (
         "  name: redis",
         "  name: redis\n  labels: {a.b/c: \"x y\"}",
-        "5:12: metadata.labels.a.b/c: \"x y\": a label's value is up to 63 of a-z, A-Z, 0-9, '-', '_' and '.'",
+        "5:12: metadata.labels.a.b/c: invalid label value \"x y\": must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'",
     ),
     (
         "      - name: main",
@@ -457,7 +457,7 @@ fn errors_never_leak_secret_values() {
         ("dta: {a: hunter2}", "a.yaml:4:1: dta: unknown field"),
         ("data: hunter2", "a.yaml:4:7: data: expected a mapping"),
         ("data: {a: 'hunter2}", "a.yaml:4:"),
-        ("data: {a=hunter2: x}", "a key is a file's name"),
+        ("data: {a=hunter2: x}", "keys must be valid file names"),
         ("binaryData: {a: hunter2}", "binaryData.a: invalid base64"),
         ("data: {a: hunter2}\nbinaryData: {a: AAAA}", "binaryData.a: key is also set in `data`"),
     ] {

@@ -162,7 +162,7 @@ fn redacts_env_values_and_reports_missing_parts() {
         "nodes.json: ",
         "images.json: ",
         "logs/lost-0.log: node-2: no connection",
-        "logs/lost-1.log: left out, because node-2 hasn't answered",
+        "logs/lost-1.log: skipped because node-2 did not respond",
     ] {
         assert!(files["errors.txt"].contains(missing) && err.contains(missing), "{missing}: {err}");
     }
@@ -183,7 +183,7 @@ fn skips_logs_on_request_and_never_overwrites() {
     assert!(!err.contains("users' data"), "{err}");
     let before = std::fs::read(&file).unwrap();
     let (code, out, err) = schedulers.run(&line);
-    assert!((code, out.as_str()) == (1, "") && err.contains("case.tar.gz exists already"), "{err}");
+    assert!((code, out.as_str()) == (1, "") && err.contains("case.tar.gz already exists"), "{err}");
     assert_eq!(std::fs::read(only_file(dir.path())).unwrap(), before);
 }
 
@@ -198,7 +198,7 @@ fn skips_logs_if_workloads_are_unavailable() {
     assert_eq!(code, 0, "{err}");
     let errors = &unpack(&file)["errors.txt"];
     assert!(
-        errors.contains("workloads.json: no leader is known") && errors.contains("logs/: left out"),
+        errors.contains("workloads.json: no leader is known") && errors.contains("logs/: skipped"),
         "{errors}"
     );
     assert!(requests.all().is_empty());

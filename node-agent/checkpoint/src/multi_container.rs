@@ -61,7 +61,7 @@ fn dump_main(
         if !followers.is_empty() {
             // Block loopback for the whole task, because the other dumps may start before and finish after
             // the main container's.
-            loopback.set(Some(LoopbackBlock::new(main.init, "companions")?));
+            loopback.set(Some(LoopbackBlock::new(main.init, "sidecars")?));
         }
         followers
             .iter()

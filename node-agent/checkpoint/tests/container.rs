@@ -167,7 +167,7 @@ fn lost_lock_fails_the_restore() {
     let lock = locking::range(libc::F_WRLCK, 205, 1);
     fcntl(&file, FcntlArg::F_SETLK(&lock)).expect("a lock");
     let refused = container.restore(&mut |_| Ok(())).unwrap_err();
-    let expected = "held a POSIX write lock of the bytes from 200 to 209 on /tmp/posix (descriptor 0)";
+    let expected = "failed to reacquire a POSIX write lock of bytes 200 to 209 on /tmp/posix (descriptor 0)";
     assert!(refused.contains(expected), "{refused}");
     drop(file);
     assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
@@ -274,7 +274,7 @@ fn criu_crash_during_restore_cleans_up() {
         }
         Ok(())
     });
-    assert!(failed.unwrap_err().contains("without an answer"));
+    assert!(failed.unwrap_err().contains("without responding"));
     container.init = init;
     container.wait_until_gone();
     assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");

@@ -110,7 +110,7 @@ fn eventfd_semaphore_is_a_blocker() {
     };
     let blockers = named(&container);
     assert!(
-        blockers.len() == 1 && blockers[0].contains("an eventfd made with EFD_SEMAPHORE"),
+        blockers.len() == 1 && blockers[0].contains("an eventfd created with EFD_SEMAPHORE"),
         "{blockers:?}"
     );
     // CRIU dumps the eventfd without complaint, but restores it without semaphore mode.
@@ -147,14 +147,14 @@ fn unsupported_files_devices_and_mounts_are_blockers() {
         mknod(&path, SFlag::S_IFCHR, Mode::from_bits_truncate(0o666), makedev(10, 229)).unwrap();
     };
     assert_blocked("device", "the device /data/fuse", &fuse);
-    assert_blocked("detached", "outside of the container", &nothing);
+    assert_blocked("detached", "outside the container", &nothing);
     assert_blocked("huge", "the deleted file /tmp/big of 269484032 bytes", &nothing);
-    assert_blocked("ramfs", "/tmp/ram is a mount of type ramfs", &nothing);
+    assert_blocked("ramfs", "the mount at /tmp/ram has unsupported type ramfs", &nothing);
 }
 
 #[test]
 fn unsupported_processes_are_blockers() {
-    assert_blocked("uts-namespace", "a uts namespace of its own", &nothing);
+    assert_blocked("uts-namespace", "its own uts namespace", &nothing);
     let container = Container::start(1);
     let (init, freezer) = (container.init, container.freezer());
     let inspected = inject::inject_syscalls(init, |_| {
@@ -163,24 +163,24 @@ fn unsupported_processes_are_blockers() {
     });
     let message = inspected.unwrap().iter().map(ToString::to_string).collect::<String>();
     assert!(
-        message.starts_with("process 1 (") && message.contains("is being traced by process"),
+        message.starts_with("process 1 (") && message.contains("is being traced by host process"),
         "{message}"
     );
 }
 
 #[test]
 fn unsupported_connections_are_blockers() {
-    assert_blocked("backlog", "doesn't accept the 2 connections that wait at 127.0.0.1:7070", &nothing);
+    assert_blocked("backlog", "is not accepting 2 pending connections on 127.0.0.1:7070", &nothing);
     let listens = |data: &Path| {
         let path = data.join("outside.sock");
         let listener = UnixListener::bind(&path).unwrap();
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
         listener
     };
-    assert_blocked("peer", "without an address) whose other end is outside", &|data| {
+    assert_blocked("peer", "unnamed) whose peer is outside", &|data| {
         std::mem::forget(listens(data));
     });
-    assert_blocked("peer", "/data/outside.sock) whose other end is outside", &|data| {
+    assert_blocked("peer", "/data/outside.sock) whose peer is outside", &|data| {
         let listener = listens(data);
         thread::spawn(move || listener.incoming().for_each(std::mem::forget));
     });
@@ -194,7 +194,6 @@ fn locks_held_by_the_host_are_blockers() {
         std::mem::forget(file);
     };
     let (blockers, _) = inspect_and_dump("locked", &locked);
-    let expected =
-        format!("has /data/locked open, which process {} of the node has locked", std::process::id());
+    let expected = format!("has /data/locked open, which is locked by host process {}", std::process::id());
     assert!(blockers.len() == 1 && blockers[0].contains(&expected), "{blockers:?}, expected {expected:?}");
 }

@@ -48,7 +48,7 @@ impl Channel {
         Self { fd }
     }
 
-    /// Connects to the shim in `run_dir`, waiting at most `patience` if the shim is not accepting
+    /// Connects to the shim in `run_dir`, waiting at most `timeout` if the shim is not accepting
     /// connections.
     pub(crate) fn connect(run_dir: &Path, timeout: Duration) -> io::Result<Self> {
         let fd = new_socket(SockFlag::SOCK_CLOEXEC)?;

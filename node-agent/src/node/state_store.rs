@@ -6,7 +6,7 @@
 //! because the agent continues if a write fails on a full disk. So irreversible actions wait for an
 //! assignment from a leader, which has a nonzero generation.
 //!
-//! `ledger.json` holds the node's addressing, which never changes, and is synced to disk. `assignment.json`
+//! `addressing.json` holds the node's addressing, which never changes, and is synced to disk. `assignment.json`
 //! is in the run directory and isn't synced: containers don't survive a reboot anyway, and frozen tasks would
 //! have to wait for the disk. The assignment's log position is copied to `position.json` shortly afterwards,
 //! so that a rebooted node still knows its cluster and how far the log had advanced.
@@ -66,7 +66,7 @@ impl StateStore {
     }
 
     fn membership_path(&self) -> PathBuf {
-        self.dir.join("ledger.json")
+        self.dir.join("addressing.json")
     }
 
     fn position_path(&self) -> PathBuf {
@@ -144,7 +144,7 @@ mod tests {
 
     fn open_store(dir: &Path) -> StateStore {
         std::fs::create_dir_all(dir.join("run")).unwrap();
-        StateStore::open(dir.join("ledger"), dir.join("run")).unwrap()
+        StateStore::open(dir.join("state"), dir.join("run")).unwrap()
     }
 
     fn sample_state() -> PersistedState {
@@ -172,7 +172,7 @@ mod tests {
         }
         open_store(dir.path()).write(&sample_state()).unwrap();
         assert_eq!(
-            (mode("run/assignment.json"), mode("ledger/ledger.json"), mode("ledger")),
+            (mode("run/assignment.json"), mode("state/addressing.json"), mode("state")),
             (0o600, 0o600, 0o700)
         );
     }
@@ -181,7 +181,7 @@ mod tests {
     fn one_failed_write_does_not_block_the_other() {
         let dir = tempfile::tempdir().unwrap();
         let lost = open_store(dir.path());
-        std::fs::remove_dir(dir.path().join("ledger")).unwrap();
+        std::fs::remove_dir(dir.path().join("state")).unwrap();
         assert!(lost.write(&sample_state()).is_err());
         assert!(lost.assignment_path().exists());
         let found = open_store(dir.path());

@@ -150,8 +150,7 @@ impl MigrationStream {
                 anyhow!("memory stream failed on the target: {}", agent_error_message(&status))
             })?;
             let answer = answer.and_then(|answer| answer.message);
-            let stored =
-                matches!(&answer, Some(ResponseMessage::RequestMessage(stored)) if stored.round == number);
+            let stored = matches!(&answer, Some(ResponseMessage::Stored(stored)) if stored.round == number);
             ensure!(stored, "unexpected response from the target on a memory stream: {answer:?}");
         }
         self.outbox.begin_round();
@@ -168,7 +167,7 @@ impl MigrationStream {
     /// Waits until the target acknowledges a pre-copy round.
     pub(super) async fn stored(&self) -> Result<MigrateStored> {
         match self.next_response().await? {
-            ResponseMessage::RequestMessage(stored) => Ok(stored),
+            ResponseMessage::Stored(stored) => Ok(stored),
             ResponseMessage::Received(_) | ResponseMessage::Ready(_) => {
                 Err(anyhow!("unexpected response from the target while waiting for a round acknowledgment"))
             }

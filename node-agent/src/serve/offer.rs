@@ -112,7 +112,7 @@ mod tests {
         let lacks =
             blocker(&Blocker::InsufficientCapacity { of: TargetResource::Disk, needed: 9, available: 7 });
         assert_eq!((lacks.severity(), lacks.check.as_str()), (Severity::Blocker, "InsufficientCapacity"));
-        assert!(lacks.message.starts_with("it needs 9 bytes of disk on the target, which has 7"));
+        assert!(lacks.message.starts_with("the task needs 9 bytes of disk space on the target, but only 7"));
         let offer = || Ok(OfferResponse { findings: vec![lacks.clone()], versions: None });
         assert_eq!(findings(offer(), |_| Ok(1)), std::slice::from_ref(&lacks));
         let older = findings(offer(), |_| Err(anyhow!("too old"))).remove(1);

@@ -123,14 +123,11 @@ fn receive_snapshots(
         ensure!(members.iter().all(is_kept), "the replica is no longer assigned to this node");
         LocalReplica::commit(&mut group)?;
         let stored = |one: &AssignedReplica| {
-            (
-                one.dir.clone(),
-                ReplicationOutcome::RequestMessage { at_ms, idle_generation: one.idle_generation },
-            )
+            (one.dir.clone(), ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation })
         };
         // Publish all members at once, so that a single Raft log entry covers the whole group.
         volumes.replicated.send_modify(|outcomes| outcomes.extend(members.iter().map(stored)));
-        respond(responses, ResponseMessage::RequestMessage(true))?;
+        respond(responses, ResponseMessage::Stored(true))?;
     }
     Ok(())
 }

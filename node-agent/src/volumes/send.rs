@@ -229,7 +229,7 @@ impl Replicator {
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
             // If the other node closed the stream, its response has the reason.
             if sent.is_ok() || to.is_closed() {
-                let ResponseMessage::RequestMessage(_) = self.next_response(responses)? else {
+                let ResponseMessage::Stored(_) = self.next_response(responses)? else {
                     bail!("unexpected response from the replica's node")
                 };
             }

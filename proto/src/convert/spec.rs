@@ -518,7 +518,7 @@ mod tests {
         let mut wire = wire::WorkloadSpec::from(sample());
         wire.kind = 9;
         let error = checked_workload("redis", &Labels::new(), Some(wire)).unwrap_err();
-        assert_eq!(error.to_string(), "spec.kind: unsupported value 9");
+        assert_eq!(error.to_string(), "spec.type: unsupported value 9");
         assert_eq!(checked_workload("x", &Labels::new(), None).unwrap_err().to_string(), "spec: is required");
     }
 }

@@ -21,7 +21,7 @@
 //! half of the nodes that this node knows. Any majority that the node reaches then includes one of them,
 //! which reports the leader.
 //!
-//! In a large cluster a small witness set (see [`council`]) stands in for "all nodes" above. A silent node
+//! In a large cluster a small witness set (see [`crate::witness`]) stands in for "all nodes" above. A silent node
 //! may use the last witness set it acknowledged or any later one, so the leader must be in contact with half
 //! of each. A node that isn't a witness still counts itself when it counts responses, so the leader must be
 //! in contact with *more* than half of a set that doesn't include the silent node.

@@ -201,9 +201,7 @@ pub enum Refusal {
         why: String,
     },
     /// A task may still write to the volume.
-    #[error(
-        "volume {id} is in use by task {task}; scale its workload down (with `--wait`) or delete the workload first"
-    )]
+    #[error("volume {id} is in use by task {task}; scale its workload down or delete the workload first")]
     VolumeInUse { id: VolumeId, task: TaskId },
     /// The attach target must be a slot's volume name, not the name of a detached volume.
     #[error(

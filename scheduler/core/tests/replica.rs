@@ -314,7 +314,10 @@ fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
     let leader = trio.leader();
     let new_entry = Command::new(1, Op::TestNextVersion);
     let refused = trio.at(leader).propose(&new_entry).unwrap_err();
-    assert_eq!(refused.to_string(), "this needs level 2, and the cluster is at level 1");
+    assert_eq!(
+        refused.to_string(),
+        "this operation requires cluster version 2, but the cluster is at version 1"
+    );
 
     trio.at(leader)
         .propose(&Command::new(1, Op::RaiseClusterVersion { to: ClusterVersion::TEST_NEXT }))
@@ -329,7 +332,7 @@ fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
         trio.settle().err()
     });
     let message = stopped.unwrap().to_string();
-    assert!(message.contains("is at level 2, and this scheduler knows levels up to 1"), "{message}");
+    assert!(message.contains("is at version 2, but it supports only versions up to 1"), "{message}");
 }
 
 #[test]

@@ -47,7 +47,7 @@ async fn wiped_scheduler_cannot_vote_or_bootstrap() {
     [2, 3].into_iter().for_each(|id| lab.kill(id));
     wipe(&lab.data_dir(2));
     [1, 2].into_iter().for_each(|id| lab.run(id));
-    wait_for_log(&lab, 2, &format!("ignoring Raft messages of cluster {}", created.cluster_id), 1).await;
+    wait_for_log(&lab, 2, &format!("ignoring Raft messages from cluster {}", created.cluster_id), 1).await;
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(status(&lab, 1).await.schedulers.iter().all(|one| !one.leader));
@@ -75,7 +75,7 @@ async fn edited_peer_list_is_rejected() {
     let kept = config.lines().filter(|line| !line.starts_with("2 = ") && !line.starts_with("3 = "));
     fs::write(lab.path("1.toml"), kept.collect::<Vec<_>>().join("\n")).unwrap();
     lab.run(1);
-    wait_for_log(&lab, 1, "has the schedulers [1, 2, 3], but [peers] names [1]", 1).await;
+    wait_for_log(&lab, 1, "has schedulers [1, 2, 3], but [peers] lists [1]", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,7 +91,7 @@ async fn follower_with_stale_disk_is_quarantined() {
     copy(&lab.path("old"), &lab.data_dir(follower));
     for start in 1..=2 {
         lab.run(follower);
-        wait_for_log(&lab, follower, "its data directory is an old copy", start).await;
+        wait_for_log(&lab, follower, "its data directory is an outdated copy", start).await;
         lab.kill(follower);
     }
     assert!(lab.data_dir(follower).join("quarantine").exists() && !lab.log(follower).contains("panicked"));

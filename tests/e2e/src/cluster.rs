@@ -463,7 +463,7 @@ impl Cluster {
     /// Waits up to 30 s until a node's agent logs that an instance is silent (doesn't report its state).
     pub fn wait_for_silent_instance(&self, node: &str) -> Result<()> {
         wait::until_ok("the agent to detect a silent instance", DEFAULT_TIMEOUT, || {
-            ensure!(self.log(node)?.contains("stage=Silent"), "agent has not logged a silent instance");
+            ensure!(self.log(node)?.contains("stage=Unresponsive"), "agent has not logged a silent instance");
             Ok(())
         })
     }

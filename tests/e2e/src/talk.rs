@@ -113,7 +113,12 @@ fn run_per_request(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
         let answered = TcpStream::connect_timeout(&to, REPLY_TIMEOUT).and_then(|mut stream| {
             stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
             stream.write_all(&number)?;
-            stream.read_exact(&mut answer)
+            stream.read_exact(&mut answer)?;
+            if answer == number {
+                Ok(())
+            } else {
+                Err(std::io::Error::other("the echo differs from what was sent"))
+            }
         });
         record_error(&mut stats, at, answered);
         stats.connections += 1;

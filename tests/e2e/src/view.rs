@@ -152,6 +152,7 @@ pub struct Volume {
     /// Name of the volume's directory on its node.
     pub directory: String,
     /// The volume's replica, if it has one.
+    #[serde(rename = "replica")]
     pub copy: Option<VolumeReplica>,
     /// The last complete replica, while a new one is being created.
     #[serde(rename = "retiredReplica")]
@@ -192,6 +193,7 @@ pub struct PreCopyRound {
     /// Bytes that the task had dirtied again by the end of the round.
     pub dirty_bytes: u64,
     /// Duration of the round.
+    #[serde(rename = "durationUs")]
     pub took_us: u64,
 }
 
@@ -212,8 +214,10 @@ pub struct MigrationStep {
     /// The step's name, such as `dump` or `restore`.
     pub name: String,
     /// Start time, as an RFC 3339 timestamp with microseconds.
+    #[serde(rename = "startedAt")]
     pub began_at: String,
     /// Duration of the step.
+    #[serde(rename = "durationUs")]
     pub took_us: u64,
 }
 

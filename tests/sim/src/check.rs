@@ -609,7 +609,7 @@ fn unconverged_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<Strin
 /// Returns a problem unless every task runs unthrottled on its assigned node and no other containers exist.
 fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let mut wanted = BTreeSet::new();
-    for task in state.tasks().values().filter(|task| task.desired == DesiredState::ContainerState) {
+    for task in state.tasks().values().filter(|task| task.desired == DesiredState::Run) {
         let node = task.node.as_ref().and_then(number_of)?;
         wanted.insert((node, InstanceId { task: task.id.clone(), epoch: task.epoch }));
     }

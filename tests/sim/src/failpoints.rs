@@ -1,6 +1,6 @@
 //! The agents' migration failpoints, and the faults injected at them.
 //!
-//! The failpoints have the same names as in the real agent (`tests/e2e/src/faults.rs`). Each run arms a few
+//! The failpoints have the same names as in the real agent (`tests/e2e/src/cluster/faults.rs`). Each run arms a few
 //! injections, which pair a failpoint with a fault action. The seed selects them in rotation, so any range of
 //! seeds arms all pairs about equally often.
 

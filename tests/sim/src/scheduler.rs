@@ -234,7 +234,7 @@ impl Scheduler {
         let history = std::mem::take(&mut self.history);
         let process = self.process + 1;
         let supported_version = self.install(fabric);
-        let anew = Scheduler::new(self.id, self.clock, self.timing, self.planning.clone());
+        let restarted = Scheduler::new(self.id, self.clock, self.timing, self.planning.clone());
         let Scheduler { wall_offset_ms, is_tampered_with, .. } = *self;
         let peers = self.peers.clone();
         *self = Scheduler {
@@ -245,7 +245,7 @@ impl Scheduler {
             wall_offset_ms,
             peers,
             is_tampered_with,
-            ..anew
+            ..restarted
         };
         let default_delay_ms = fabric.rng.delay(200..4_000, 5_000..20_000);
         self.after(away_ms.unwrap_or(default_delay_ms), SchedulerTimer::Start, fabric);

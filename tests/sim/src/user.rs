@@ -1,6 +1,6 @@
 //! A simulated user who writes, reads, and issues random cluster operations.
 //!
-//! A workload named "ledger" has no tasks and serves as a counter, stored in a label. Each increment is
+//! A workload named "counter" has no tasks and serves as a counter, stored in a label. Each increment is
 //! retried with the same request ID until it is acknowledged. No read may return less than the value
 //! acknowledged before the read started.
 
@@ -237,9 +237,9 @@ impl User {
         let count = self.acknowledged + 1;
         let mut labels = Labels::new();
         labels.insert("count".into(), count.to_string());
-        let name = workload("ledger");
+        let name = workload("counter");
         let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")), etag: None };
-        let command = Command { now_ms: 0, request_id: Some(format!("ledger-{count}")), op, by: None };
+        let command = Command { now_ms: 0, request_id: Some(format!("counter-{count}")), op, by: None };
         let number = self.send_request(Some(command), fabric);
         self.writing = Some((number, fabric.now_ms));
     }
@@ -342,8 +342,7 @@ fn some_task(number: u64) -> TaskId {
 
 /// Reads the user's counter from the replicated state.
 pub fn counter_value(state: &State) -> u64 {
-    let label =
-        state.workload(&workload("ledger")).and_then(|persisted| persisted.labels.get("count").cloned());
+    let label = state.workload(&workload("counter")).and_then(|counter| counter.labels.get("count").cloned());
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 

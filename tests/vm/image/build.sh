@@ -115,7 +115,7 @@ make_image() {
 mkdir -p "$out"
 work=$(mktemp -d "$out/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-# When these scripts say something else, their results are made anew.
+# When these scripts say something else, their results are rebuilt.
 recipe=$(cat "$here"/*.sh "$here/init" | sha256sum | cut -c -16)
 if [[ $(cat "$out/recipe" 2>/dev/null) != "$recipe" ]]; then
     rm -rf "$out"/{base.img,kernel-stable,kernel-backports,qemu,qemu-img}

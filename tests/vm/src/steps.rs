@@ -92,7 +92,7 @@ fn starts_redis(lab: &mut VmTestEnv) -> Result<String> {
     cluster.ctl(&format!("image import {MOUNT}/images/redis.tar"))?;
     let relaxed_manifest =
         format!("sed 's/timeout: 1m/timeout: 10m\\n    downtimeBudget: 2s/' {MOUNT}/examples/redis.yaml");
-    cluster.guest(1)?.run(&format!("{relaxed_manifest} | clusterctl apply -f -"), LONG_TIMEOUT)?;
+    cluster.guest(1)?.run(&format!("{relaxed_manifest} | clusterctl apply --no-wait -f -"), LONG_TIMEOUT)?;
     let task = cluster.await_running(TASK, None)?;
     let fill = format!("for i = 1, {KEYS} do redis.call(\"set\", i, string.rep(\"x\", 1000)) end");
     cluster.ctl(&format!("exec {TASK} -- redis-cli eval '{fill}' 0"))?;
@@ -144,7 +144,7 @@ fn drains(lab: &mut VmTestEnv) -> Result<String> {
 /// Checks that a migration pre-copied most memory using soft-dirty bits, the only tracking that the older
 /// kernel supports.
 pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
-    let Migration { terms: params, rounds, memory_bytes, frozen_bytes, .. } = migration;
+    let Migration { params, rounds, memory_bytes, frozen_bytes, .. } = migration;
     ensure!(params.engine == "softDirty", "expected softDirty page tracking, got {}", params.engine);
     let first = rounds.first().context("migration had no pre-copy round")?;
     ensure!(

@@ -16,7 +16,7 @@ const SUPPORTED: &[(&str, &str)] = &[
     (
         "service",
         "attach blkio_config build cap_add cap_drop command configs container_name cpus depends_on deploy entrypoint env_file \
-         environment expose extends external_links extra_hosts healthcheck hostname image ipc labels links mem_limit \
+         environment expose extends external_links extra_hosts healthcheck hostname image init ipc labels links mem_limit \
          mem_reservation network_mode networks pid pids_limit ports profiles pull_policy read_only restart scale secrets \
          security_opt shm_size stdin_open stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes \
          volumes_from working_dir",
@@ -184,7 +184,7 @@ fn report_unconverted(section: &str, key: &str, value: &Node, report: &mut Diagn
             );
         }
         _ if asks_nothing => {}
-        (Some(reason), _) => report.warn(value, format!("left out: {reason}")),
+        (Some(reason), _) => report.warn(value, format!("ignored: {reason}")),
         (_, Some(reason)) => report.refuse(value, format!("not supported: {reason}")),
     }
 }
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn docs_list_every_unconverted_key() {
         let page = include_str!("../../../../docs/compose.md");
-        for (heading, table) in [("What is left out", IGNORED), ("What is refused", REFUSED)] {
+        for (heading, table) in [("Ignored keys", IGNORED), ("Unsupported keys", REFUSED)] {
             let part = page.split("\n## ").find(|part| part.starts_with(heading)).unwrap();
             for key in table.iter().flat_map(|(_, keys, _)| keys.split_whitespace()) {
                 assert!(part.contains(&format!("`{key}`")), "{heading}: {key}");

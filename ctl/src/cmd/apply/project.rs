@@ -153,7 +153,7 @@ pub(crate) async fn retry_failed(
 /// applied later.
 pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
     response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
-        && warning.starts_with("allowFrom: there is no workload")
+        && warning.starts_with("allowFrom: workload ")
 }
 
 /// Returns the cluster's image, building it if the policy requires. Returns `None` if it is missing and

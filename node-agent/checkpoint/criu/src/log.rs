@@ -9,7 +9,7 @@ use std::path::Path;
 const TAIL_LINES: usize = 12;
 
 /// Harmless lines that CRIU logs even on success: the limit cannot be raised without `CAP_SYS_RESOURCE`, the
-/// clone flags work on every kernel since 3.8, and CRIU finds our gate (`withhold::gate`) where it looks for
+/// clone flags work on every kernel since 3.8, and CRIU finds our gate (`exclude::gate`) where it looks for
 /// a parent dump.
 const HARMLESS_LINES: [&str; 3] = [
     "Can't setup RLIMIT_NOFILE for self",

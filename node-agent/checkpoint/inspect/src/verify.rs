@@ -65,9 +65,7 @@ pub enum VerifyError {
     #[error("the restored task is outside of its sandbox: {0}")]
     Unconfined(String),
     /// The restored container differs from the frozen one.
-    #[error(
-        "the migration would change the task: {0} (see \"Verified, or undone\" in docs/compatibility.md)"
-    )]
+    #[error("the migration would change the task: {0} (see \"Verification\" in docs/compatibility.md)")]
     Changed(String),
     /// The restored container's memory differs from the frozen one's.
     #[error(transparent)]

@@ -105,7 +105,7 @@ impl Freezer {
     /// Freezes the cgroup and blocks until all its threads have stopped. Idempotent.
     ///
     /// # Errors
-    /// Fails if a thread has not stopped within `patience`. The freeze request then stays in effect: thaw the
+    /// Fails if a thread has not stopped within `timeout`. The freeze request then stays in effect: thaw the
     /// cgroup or retry.
     pub fn freeze(&self, timeout: Duration) -> Result<(), FreezerError> {
         let started = Instant::now();

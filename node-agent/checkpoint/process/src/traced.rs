@@ -31,7 +31,7 @@ pub enum TracedError {
 /// Waits until no process outside a container traces any of the container's threads. Idempotent.
 ///
 /// # Errors
-/// Fails if a thread is still traced after `patience`, or the processes cannot be listed.
+/// Fails if a thread is still traced after `timeout`, or the processes cannot be listed.
 pub fn wait_untraced(freezer: &Freezer, timeout: Duration) -> Result<(), TracedError> {
     let started = Instant::now();
     loop {

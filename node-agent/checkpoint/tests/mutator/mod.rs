@@ -14,8 +14,8 @@ use rustix::fs::{
 
 use crate::mapping::Mapping;
 
-/// Major number for test device nodes, assumed to have no driver so that nothing can be written to them.
-const UNUSED_MAJOR: u32 = 250;
+/// Major number for test device nodes, from the range for local use, which the kernel never assigns (devices.txt).
+const UNUSED_MAJOR: u32 = 60;
 
 /// Applies random changes to a directory tree. Changes that fail, for example because a path is missing or
 /// has the wrong type, are skipped.

@@ -87,43 +87,47 @@ fn add_lock(dir: &Path) {
 
 const FORGERIES: &[Forgery] = &[
     (".img is missing", |dir| fs::remove_file(image(dir, "userns")).expect("remove")),
-    ("other user or group ids", |dir| edit(dir, "userns", &[], add_extent)),
-    ("other user or group ids", |dir| {
+    ("UID or GID map differs", |dir| edit(dir, "userns", &[], add_extent)),
+    ("UID or GID map differs", |dir| {
         set(dir, "userns", &[2, 2], 0);
         set(dir, "userns", &[2, 3], u32::MAX);
     }),
     ("no user namespace of its own", |dir| share_with_node(dir, 10)),
     ("no network namespace of its own", |dir| share_with_node(dir, 6)),
     ("no mount namespace of its own", |dir| share_with_node(dir, 9)),
-    ("process 2 isn't in the container's mount namespace", |dir| set(dir, "ids-2.", &[9], 99)),
-    ("other options than Dray's", |dir| set(dir, "inventory", &[11], 0)),
+    ("process 2 is not in the container's mount namespace", |dir| set(dir, "ids-2.", &[9], 99)),
+    ("options that Dray does not use", |dir| set(dir, "inventory", &[11], 0)),
     ("process 2 has capability 21", |dir| set(dir, "core-2.", &[5, 10, 12], 1 << 21)),
-    ("id 65536", |dir| set(dir, "core-1.", &[5, 10, 3], 65536)),
-    ("could gain new privileges", |dir| set(dir, "core-1.", &[5, 10, 18], 0)),
-    ("may open 1000000 files", |dir| set(dir, "core-1.", &[3, 8, 1, 2], 1_000_000)),
+    ("UID or GID 65536", |dir| set(dir, "core-1.", &[5, 10, 3], 65536)),
+    ("lacks the required no_new_privs", |dir| set(dir, "core-1.", &[5, 10, 18], 0)),
+    ("open file limit 1000000", |dir| set(dir, "core-1.", &[3, 8, 1, 2], 1_000_000)),
     ("has no seccomp filter", |dir| set(dir, "core-2.", &[5, 11], 0)),
-    ("earlier format", |dir| set(dir, "core-1.", &[3, 11], 0)),
-    ("chain of seccomp filters is broken", |dir| set(dir, "seccomp", &[1, 2], 0)),
-    ("unknown kind of image", |dir| fs::write(dir.join("iptables-9.img"), "").expect("write")),
-    ("unknown kind of image", |dir| fs::write(dir.join("creds-1.img"), "").expect("write")),
-    ("no mount at \"/tmp\"", |dir| edit_mount(dir, "/sys", |mount| mount.set_bytes(7, ["/tmp"]))),
-    ("\"/proc/sys\" lacks ro", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(5, [0]))),
-    ("\"/\" lacks ro", |dir| edit_mount(dir, "/", |mount| mount.set_numbers(5, [0]))),
+    ("legacy format", |dir| set(dir, "core-1.", &[3, 11], 0)),
+    ("seccomp filter chain refers to", |dir| set(dir, "seccomp", &[1, 2], 0)),
+    ("unsupported CRIU image type", |dir| fs::write(dir.join("iptables-9.img"), "").expect("write")),
+    ("unsupported CRIU image type", |dir| fs::write(dir.join("creds-1.img"), "").expect("write")),
+    ("mount at \"/tmp\" is not configured", |dir| {
+        edit_mount(dir, "/sys", |mount| mount.set_bytes(7, ["/tmp"]))
+    }),
+    ("\"/proc/sys\" lacks a required flag", |dir| {
+        edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(5, [0]))
+    }),
+    ("\"/\" lacks a required flag", |dir| edit_mount(dir, "/", |mount| mount.set_numbers(5, [0]))),
     ("\"/proc\" has options", |dir| edit_mount(dir, "/proc", |mount| mount.set_numbers(17, [4096]))),
-    ("\"/dev/mqueue\" isn't the one", |dir| {
+    ("\"/dev/mqueue\" does not match the one", |dir| {
         edit_mount(dir, "/dev/mqueue", |mount| mount.set_numbers(1, [1]))
     }),
-    ("\"/dev/shm\" isn't the one", |dir| {
+    ("\"/dev/shm\" does not match the one", |dir| {
         edit_mount(dir, "/dev/shm", |mount| mount.set_bytes(18, ["mount-dev"]))
     }),
-    ("tree of mounts", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(4, [1]))),
-    ("symbolic link", |dir| rename_files(dir, "/proc/self/fd/60")),
-    ("rights of root", |dir| rename_files(dir, "/proc/1/mem")),
-    ("no plain path", |dir| rename_files(dir, "/../etc")),
-    ("descriptor of this node", |dir| rename_files(dir, "/shared-pids")),
-    ("kind of file (15)", |dir| set(dir, "files", &[1], 15)),
+    ("wrong parent", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(4, [1]))),
+    ("symlink", |dir| rename_files(dir, "/proc/self/fd/60")),
+    ("root privileges", |dir| rename_files(dir, "/proc/1/mem")),
+    ("not a normalized absolute path", |dir| rename_files(dir, "/../etc")),
+    ("descriptor inherited from the node", |dir| rename_files(dir, "/shared-pids")),
+    ("file of CRIU type 15", |dir| set(dir, "files", &[1], 15)),
     ("raw socket", |dir| set(dir, "files", &[1], 10)),
-    ("file lock that can't exist", add_lock),
+    ("file lock with an invalid descriptor", add_lock),
 ];
 
 /// Attempts a restore that must be rejected before CRIU receives its request, and returns the error message.
@@ -224,7 +228,7 @@ fn deleted_file_under_symlink_is_not_created_on_host() {
     let checkpoint = dump_container(&container, &first);
     symlink(&open_to_all, first.upper_dir().join("b")).expect("link");
     let message = refusal(&b, &first, &checkpoint);
-    assert!(message.contains("\"/b/x\", and that path now leads through a symbolic link"), "{message}");
+    assert!(message.contains("\"/b/x\", which now resolves through a symlink"), "{message}");
 
     // A symlink created after validation resolves inside CRIU's own root.
     fs::remove_file(first.upper_dir().join("b")).expect("remove");

@@ -74,12 +74,18 @@ fn preflight_reports_terminal_blockers() {
             "END { close $_ for STDIN, STDOUT, STDERR }",
             "1 (perl) has a controlling terminal that no process has open",
         ),
-        ("give_up *STDIN", "1 (perl) has the container's terminal open, which controls no session"),
+        (
+            "give_up *STDIN",
+            "1 (perl) has the container's terminal open, but no session uses it as its controlling terminal",
+        ),
         (
             "child { opened '/dev/tty'; setsid }",
-            "2 (perl) has /dev/tty open, but that terminal no longer controls it",
+            "2 (perl) has /dev/tty open on a terminal that is no longer its controlling terminal",
         ),
-        ("opened '/dev/tty' for 1 .. 65", "1 (perl) has one of more than 64 descriptors of /dev/tty"),
+        (
+            "opened '/dev/tty' for 1 .. 65",
+            "1 (perl) exceeds the container's limit of 64 open /dev/tty descriptors",
+        ),
     ] {
         let task = Task::start(perl(script));
         eventually(fact, || task.blockers() == [format!("process {fact}")]);
@@ -93,11 +99,11 @@ fn forged_terminal_metadata_fails_restore() {
     let path = checkpoint.images().join("dray.json");
     let truth: Value = serde_json::from_slice(&fs::read(&path).expect("read")).expect("a description");
     for (field, forged, expected) in [
-        ("number", json!(u32::MAX), "doesn't fit"),
+        ("number", json!(u32::MAX), "do not match"),
         ("number", json!(7), "Unable to open"),
         ("openers", json!([]), "Unable to open"),
-        ("session/leader", json!(2), "doesn't fit"),
-        ("session/members", json!([1, 2, std::process::id()]), "doesn't fit"),
+        ("session/leader", json!(2), "do not match"),
+        ("session/members", json!([1, 2, std::process::id()]), "do not match"),
         ("session/foreground", json!(-1), "Invalid argument"),
     ] {
         let mut description = truth.clone();

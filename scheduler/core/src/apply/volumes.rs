@@ -24,7 +24,7 @@ use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes are
-/// detached if they are on another (lost) node, or if `anew` is set because the task is restored from a
+/// detached if they are on another (lost) node, or if `from_checkpoint` is set because the task is restored from a
 /// checkpoint.
 pub(super) fn place(
     state: &mut State,

@@ -142,19 +142,19 @@ mod tests {
         let refused = |text: &str| Err(text.to_owned());
         assert_eq!(check(&source, &source, false), Ok(()));
         assert_eq!(check(&source, &node("4.10", &[], &[]), false), Ok(()));
-        assert_eq!(check(&source, &node("", &[], &[]), false), refused("it has no working CRIU"));
+        assert_eq!(check(&source, &node("", &[], &[]), false), refused("node has no working CRIU"));
         assert_eq!(
             check(&source, &node("4.1.2", &[], &[]), false),
-            refused("its CRIU 4.1.2 is older than the source's 4.2.1")
+            refused("node's CRIU 4.1.2 is older than the source's 4.2.1")
         );
         assert_eq!(
             check(&source, &node("4.2.1", &[], &["sse"]), false),
-            refused("its processors lack avx, avx512f, which the source's have")
+            refused("node lacks CPU features of the source: avx, avx512f")
         );
         assert_eq!(
             check(&source, &source, true),
             refused(
-                "it and the source can't find changed pages in the same way, which `mode: precopy` needs"
+                "node and source have no dirty page tracking method in common, which `mode: precopy` requires"
             )
         );
     }

@@ -140,7 +140,7 @@ fn checkpoint_chain_length_is_limited() {
         bench.run("wait 60");
     }
     let refused = bench.run(&format!("checkpoint redis-0 mine base={last}"));
-    assert!(refused[0].contains("builds on as many others as one may"), "{refused:?}");
+    assert!(refused[0].contains("is at the maximum chain length"), "{refused:?}");
     assert_eq!(bench.run("plan"), ["checkpoint redis-0 (due by the workload's checkpoint policy)"]);
 }
 

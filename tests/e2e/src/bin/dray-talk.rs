@@ -33,11 +33,11 @@ enum Command {
         #[arg(long, default_value_t = 10)]
         seconds: u64,
         /// Use UDP instead of TCP
-        #[arg(long, conflicts_with = "anew")]
+        #[arg(long, conflicts_with = "reconnect")]
         udp: bool,
         /// Open a new connection for each number, sequentially
         #[arg(long)]
-        anew: bool,
+        reconnect: bool,
     },
     /// Measure the connection rate and the throughput of one connection
     Speed {
@@ -62,8 +62,8 @@ enum Command {
 fn main() -> Result<()> {
     match Arguments::parse().command {
         Command::Serve { port } => serve(port),
-        Command::Call { to, connections, seconds, udp, anew } => {
-            let how = match (udp, anew) {
+        Command::Call { to, connections, seconds, udp, reconnect } => {
+            let how = match (udp, reconnect) {
                 (true, _) => ConnectionMode::Datagrams,
                 (false, true) => ConnectionMode::PerRequest,
                 (false, false) => ConnectionMode::Persistent(connections),

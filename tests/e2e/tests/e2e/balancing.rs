@@ -37,7 +37,7 @@ fn apply(
 ) -> Result<()> {
     container["name"] = "main".into();
     (template["containers"], template["terminationGracePeriod"]) = (json!([container]), "0s".into());
-    (spec["kind"], spec["template"]) = ("service".into(), template);
+    (spec["type"], spec["template"]) = ("service".into(), template);
     cluster.apply(
         &json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
             .to_string(),
@@ -87,14 +87,14 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
         start(cluster, "greedy", burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })))?;
         cluster.ctl(&["uncordon", "node-2"])?;
         trigger_load(cluster, "limited-0")?;
-        wait_for_output(cluster, &["top", "tasks"], "at its limit")?;
+        wait_for_output(cluster, &["top", "tasks"], "(at limit)")?;
         // Followers get usage metrics from the leader.
         for number in 1..=3 {
             let socket = cluster.layout().socket(Member::scheduler(number));
             let on = |args: &[&str], expected| {
                 wait_for_output(cluster, &[args, &["--socket", &socket.to_string_lossy()]].concat(), expected)
             };
-            on(&["why", "limited-0"], "node-1 has no contention")?;
+            on(&["why", "limited-0"], "node-1 has too little contention")?;
             on(&["get", "node", "node-1", "-o", "json"], "\"used\"")?;
         }
         trigger_load(cluster, "greedy-0")?;
@@ -146,7 +146,7 @@ fn node_oom_kills_task_above_its_request() -> Result<()> {
         let score = cluster.ctl(&["exec", "grow-0", "--", "cat", "/proc/self/oom_score_adj"])?;
         ensure!(score.trim() == "969", "unexpected OOM score {score} for an exec process");
         trigger_load(cluster, "grow-0")?;
-        wait_for_output(cluster, &["describe", "task", "grow-0"], "its node ran out of memory")?;
+        wait_for_output(cluster, &["describe", "task", "grow-0"], "(node out of memory)")?;
         let db = cluster.task("db-0")?;
         ensure!(db.restarts == 0 && db.last_exit.is_none(), "{db:?}");
         Ok(())
@@ -237,7 +237,7 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
             Ok(Some(cluster.ctl(&["why", &migration.target])?).filter(|output| output.contains("web-0 (")))
         })?;
         println!("{node}");
-        wait_for_output(cluster, &["why", "web-0"], "CPU, and")?;
+        wait_for_output(cluster, &["why", "web-0"], "MiB of memory")?;
         cluster.ctl(&["delete", "workload", "web", "--wait"])?;
         cluster.ctl(&["local", "start", &leader]).map(drop)
     })

@@ -78,19 +78,19 @@ fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
 /// Functions in `blockers.py`, each with the blocker that the dry run must report.
 const BLOCKERS: [(&str, &str); 14] = [
     ("no_files", "its limit of 0 open files"),
-    ("long_silence", "a silent client at port 7070"),
-    ("tracer", "traced by process 1 (python3) of the container"),
-    ("closed_sender", "a local TCP peer that is closed"),
-    ("database", "the SQLite database /tmp/rows.db open outside of a volume"),
-    ("packet_pipe", "a pipe made with O_DIRECT"),
+    ("long_silence", "an idle client on port 7070"),
+    ("tracer", "traced by process 1 (python3) in the same container"),
+    ("closed_sender", "a local TCP peer that has closed"),
+    ("database", "the SQLite database /tmp/rows.db open outside a volume"),
+    ("packet_pipe", "a pipe created with O_DIRECT"),
     ("mapped_socket", "has a TCP socket mapped"),
-    ("shared_memory", "shares all of its memory"),
+    ("shared_memory", "shares its address space"),
     ("netlink", "a netlink socket with unread messages"),
     ("terminal", "the terminal /dev/pts/1001"),
     ("message_queue", "the POSIX message queue /queue"),
-    ("signals", "has queued signals"),
-    ("deleted_watch", "process 1 (python3) watches the deleted file /tmp/watched"),
-    ("watch_in_volume", "watches the deleted file /data/watched"),
+    ("signals", "has pending signals, and its user has more than"),
+    ("deleted_watch", "process 1 (python3) has an inotify watch on the deleted file /tmp/watched"),
+    ("watch_in_volume", "has an inotify watch on the deleted file /data/watched"),
 ];
 
 #[test]
@@ -98,11 +98,15 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
     with_cluster("named", TWO_NODES, |cluster| {
         cluster.import("python")?;
         check_dry_run_reports(cluster, "all", &BLOCKERS)?;
-        check_dry_run_reports(cluster, "jail", &[("changed_root", "has changed its root to /tmp")])?;
-        check_dry_run_reports(cluster, "headless", &[("exited_main_thread", "its main thread has exited")])?;
+        check_dry_run_reports(
+            cluster,
+            "jail",
+            &[("changed_root", "has changed its root directory to /tmp")],
+        )?;
+        check_dry_run_reports(cluster, "headless", &[("exited_main_thread", "its main thread exited")])?;
         let task = &start(cluster, "late", &["late_ghost"])?;
         let shell = ["exec", task, "--", "sh", "-c"];
-        let mut exec = check_late_blocker(cluster, task, "from outside (exec)", || {
+        let mut exec = check_late_blocker(cluster, task, "from outside the container (exec)", || {
             let mut command = cluster.command(&shell)?;
             let mut exec = command
                 .arg("echo; until [ -e /tmp/end ]; do sleep 1; done")
@@ -124,9 +128,9 @@ fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
         for (case, expected) in [
             ("named_sender", "datagram"),
             ("urgent_byte", "urgent"),
-            ("pending_stop", "a stop signal pending"),
-            ("forged_vdso", "has changed its vDSO"),
-            ("socket_behind_users_link", "a user's symbolic link"),
+            ("pending_stop", "a pending stop signal"),
+            ("forged_vdso", "has a modified vDSO"),
+            ("socket_behind_users_link", "a non-root user's symlink"),
             ("thread_of_32_bits", "in 32-bit mode"),
         ] {
             let task = &start(cluster, &case.replace('_', "-"), &[case])?;
@@ -144,7 +148,7 @@ fn check_dry_run_reports(cluster: &Cluster, name: &str, cases: &[(&str, &str)]) 
     let output = cluster.ctl_output(&["migrate", &task, "--dry-run"], b"")?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     let missing: Vec<_> = cases.iter().filter(|(_, expected)| !text.contains(expected)).collect();
-    ensure!(missing.is_empty() && !text.contains("outside of the container"), "{missing:?}: {text}");
+    ensure!(missing.is_empty() && !text.contains("is outside the container"), "{missing:?}: {text}");
     Ok(())
 }
 

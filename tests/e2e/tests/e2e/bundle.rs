@@ -37,7 +37,7 @@ fn bundle_of_degraded_cluster_is_complete_and_redacted() -> Result<()> {
         check_redacted(&files)?;
         check_complete(&files, &dead)?;
         let refused = cluster.ctl_refused(&["debug", "bundle", "-o", &path], b"")?;
-        ensure!(refused.contains("exists already"), "{refused:?}");
+        ensure!(refused.contains("already exists"), "{refused:?}");
         cluster.up()?;
         // The final cluster audit requires every task to be running.
         cluster.ctl(&["delete", "workload", "fails", "--wait", "--timeout", "30s"]).map(drop)

@@ -81,7 +81,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
         let listed = cluster.ctl(&["checkpoint", "list"])?;
         ensure!(listed.lines().any(|l| l.starts_with("early ") && l.contains(" Ready ")), "{listed}");
         let described = cluster.ctl(&["checkpoint", "describe", "early"])?;
-        for part in ["counter-0 (revision 1, epoch 1)", "went on", &before.node, "checkpoint/early"] {
+        for part in ["counter-0 (revision 1, epoch 1)", "left running", &before.node, "checkpoint/early"] {
             ensure!(described.contains(part), "{part:?} isn't in {described}");
         }
         let later = wait_for_count_above(cluster, at_most + 100)?;

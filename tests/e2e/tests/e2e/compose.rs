@@ -106,10 +106,11 @@ fn check_invalid_files(cluster: &Cluster) -> Result<()> {
         ("b: {image: 'app:1', portz: []}", "services.b.portz: unknown key"),
         ("b: {image: 'app:1', mem_limit: 1k}", "services.b.mem_limit: "),
         ("b: {image: 'app:1', ports: ['28102:80']}", "services.b.ports[0]: "),
-        ("server: {image: 'app:1'}", "doesn't belong to this project"),
+        ("server: {image: 'app:1'}", "does not belong to this project"),
     ] {
         let file = format!("services:\n  a: {{image: 'app:1'}}\n  {service}");
-        let stderr = cluster.ctl_refused(&["apply", "-f", "-", "-p", "photos-immich"], file.as_bytes())?;
+        let stderr = cluster
+            .ctl_refused(&["apply", "--no-wait", "-f", "-", "-p", "photos-immich"], file.as_bytes())?;
         ensure!(stderr.contains("stdin:3:") && stderr.contains(wanted), "{stderr}");
     }
     cluster.ctl_refused(&["get", "workload", "photos-immich-a"], b"").map(drop)
@@ -123,7 +124,10 @@ services:
   setup: {image: 'app:1', volumes: [/state], command: sh -c '! mkdir /state/tried'}
   web: {image: 'app:1', depends_on: {setup: {condition: service_completed_successfully}}}";
     let stderr = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
-    ensure!(stderr.contains("depends on twice-setup") && cluster.task("twice-web-0").is_err(), "{stderr}");
+    ensure!(
+        stderr.contains("failed waiting for dependency twice-setup") && cluster.task("twice-web-0").is_err(),
+        "{stderr}"
+    );
     cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], file)?;
     cluster.ctl_with_stdin(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
 }

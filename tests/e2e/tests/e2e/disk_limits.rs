@@ -98,7 +98,7 @@ fn check_writer_is_killed(cluster: &Cluster, script: &str) -> Result<()> {
     let _ended = cluster.ctl(&["exec", "greedy-0", "touch", "/go"]);
     wait::until_ok("the task to be killed and its disk space to be freed", WAIT_TIMEOUT, || {
         let task = cluster.task("greedy-0")?;
-        ensure!(task.message.contains("outside of its volumes, and its node allows 64 MiB"), "{task:?}");
+        ensure!(task.message.contains("outside its volumes: the node's limit is 64 MiB"), "{task:?}");
         let disk = rustix::fs::statvfs(cluster.data_dir(&task.node)?)?;
         ensure!(disk.f_bavail > disk.f_blocks / 2, "{} blocks are free", disk.f_bavail);
         Ok(())

@@ -74,8 +74,9 @@ fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
     ensure!(!is_reachable(cluster)?, "a node with encryption enabled accepted unencrypted traffic");
     let second = enable_encryption(cluster, "node-2")?;
     let result = wait::until_ok("a response over the encrypted link", WAIT_TIMEOUT, || {
-        let refused = cluster.ctl_refused(&["apply", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
-        ensure!(refused.contains("51820") && refused.contains("listens"), "{refused}");
+        let refused =
+            cluster.ctl_refused(&["apply", "--no-wait", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
+        ensure!(refused.contains("51820") && refused.contains("is already in use on"), "{refused}");
         ensure!(is_reachable(cluster)?, "no response");
         Ok(())
     });

@@ -101,3 +101,26 @@ fn frequent_exec_probe_does_not_disturb_migration() -> Result<()> {
         cluster.ctl(&["delete", "workload", "counter", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
+
+#[test]
+fn init_reaps_orphans_and_readiness_probe_never_restarts() -> Result<()> {
+    with_cluster("init", THREE_MACHINES, |cluster| {
+        cluster.import("busybox")?;
+        // `sleep` reaps nobody, and as PID 1 it would inherit the orphan.
+        let fields = "init: true
+        readinessProbe: { tcp: { port: 1 }, interval: 100ms, timeout: 100ms, failureThreshold: 1, startPeriod: 0s }";
+        cluster.apply(&shell_with_probes("app", "(sleep 0.1 &); exec sleep 9999", fields))?;
+        let source = cluster.wait_running("app-0")?.node;
+        let target = cluster.node_names().into_iter().find(|node| *node != source).unwrap_or_default();
+        cluster.migrate_and_wait("app-0", &target)?;
+        let states = cluster.ctl(&["exec", "app-0", "sh", "-c", "cat /proc/[0-9]*/stat"])?;
+        ensure!(states.starts_with("1 (.dray-init)") && !states.contains(") Z "), "{states}");
+        ensure!(
+            !cluster.ctl(&["diff", "app-0"])?.contains("dray-init"),
+            "`commit` would save the init process"
+        );
+        let task = cluster.task("app-0")?;
+        ensure!(!task.ready && task.restarts == 0 && task.node == target, "{task:?}");
+        cluster.ctl(&["delete", "workload", "app"]).map(drop)
+    })
+}

@@ -140,7 +140,7 @@ fn check_zombies_block_checkpoint(cluster: &Cluster) -> Result<()> {
         check_outputs(cluster, "dead-0", &[("ps -o stat | grep -c Z", "2")])
     })?;
     let stderr = cluster.ctl_refused(&["checkpoint", "create", "dead-0"], &[])?;
-    ensure!(stderr.contains("are zombies"), "{stderr}");
+    ensure!(stderr.contains("are both zombies"), "{stderr}");
     Ok(())
 }
 
@@ -149,9 +149,13 @@ fn check_rejected_containers(cluster: &Cluster) -> Result<()> {
         ("user: app", "no command"),
         ("command: [sh], user: web", "user not found in image: web"),
         ("command: [/caps/busybox]", "add NET_RAW"),
-        ("command: [sh], securityContext: {capabilities: {add: [NET_ADMIN]}}", "no container gets NET_ADMIN"),
+        (
+            "command: [sh], securityContext: {capabilities: {add: [NET_ADMIN]}}",
+            "capability NET_ADMIN is not allowed",
+        ),
     ] {
-        let stderr = cluster.ctl_refused(&["apply", "-f", "-"], manifest("never", container).as_bytes())?;
+        let stderr = cluster
+            .ctl_refused(&["apply", "--no-wait", "-f", "-"], manifest("never", container).as_bytes())?;
         ensure!(stderr.contains(reason), "{container}: {stderr}");
     }
     ensure!(cluster.tasks()?.is_empty(), "a rejected workload has tasks");

@@ -22,7 +22,7 @@ fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
         let unknown = shell("bad", 1, COUNTER_SCRIPT).replace("busybox:1", "missing:1");
         check_rejected(
             cluster,
-            &["apply", "-f", "-"],
+            &["apply", "--no-wait", "-f", "-"],
             unknown.as_bytes(),
             &["stdin:10", "image", "missing:1"],
         )?;
@@ -48,47 +48,55 @@ fn check_invalid_manifests(cluster: &Cluster) -> Result<()> {
     let table = [
         (edit("replicas:", "replica:")?, &["stdin:6", "replica", "did you mean \"replicas\""][..]),
         (edit("  type: service", "  type: service\n  colour: red")?, &["stdin:6", "colour", "unknown field"]),
-        (edit("replicas: 1", "replicas: three")?, &["stdin:6", "spec.replicas", "number"]),
+        (edit("replicas: 1", "replicas: three")?, &["stdin:6", "spec.replicas", "integer"]),
         (edit("replicas: 1", "replicas: -1")?, &["stdin:6", "spec.replicas"]),
         (edit("replicas: 1", "replicas: 4000000")?, &["stdin:6", "spec.replicas", "10000"]),
-        (edit("type: service", "kind: servcie")?, &["stdin:5", "spec.type", "service"]),
+        (edit("type: service", "type: servcie")?, &["stdin:5", "spec.type", "service"]),
         (edit("command: [/bin/sh, -c]", "command: sh")?, &["command", "a list"]),
         (edit("memory: 8Mi", "memory: 0")?, &["requests.memory", "out of range"]),
         (edit("memory: 8Mi", "memory: 900Pi")?, &["requests.memory"]),
         (edit("cpu: 10m", "cpu: 0")?, &["requests.cpu", "out of range"]),
         (edit("cpu: 10m", "cpu: lots")?, &["requests.cpu", "lots"]),
-        (edit("memory: 8Mi", "memory: 100Mi")?, &["requests.memory", "more than limits.memory"]),
-        (edit("cpu: 10m", "cpu: 900")?, &["containers[0].resources", "no node is large enough", "cpu"]),
-        (edit("        image: busybox:1\n", "")?, &["containers[0].image", "is missing"]),
+        (edit("memory: 8Mi", "memory: 100Mi")?, &["requests.memory", "must not exceed limits.memory"]),
+        (edit("cpu: 10m", "cpu: 900")?, &["containers[0].resources", "doesn't fit on any node", "cpu"]),
+        (edit("        image: busybox:1\n", "")?, &["containers[0].image", "missing required field"]),
         (edit("busybox:1", "Not An Image")?, &["image", "Not An Image"]),
         (
             edit("terminationGracePeriod: 1s", "terminationGracePeriod: soon")?,
             &["terminationGracePeriod", "soon"],
         ),
-        (format!("{good}  update: {{ minReady: 20m }}\n"), &["spec.update.minReady", "deadline of 10m"]),
+        (
+            format!("{good}  update: {{ minReady: 20m }}\n"),
+            &["spec.update.minReady", "progressDeadline (10m)"],
+        ),
         (edit("dray/v1", "dray/v9")?, &["stdin:1", "apiVersion", "dray/v1"]),
         (edit("name: bad", "name: Bad_Name")?, &["metadata.name", "Bad_Name"]),
         (edit("spec:", "spec")?, &["stdin:"]),
         (twice, &["metadata.name", "already"]),
-        (String::new(), &["no document"]),
+        (String::new(), &["no manifests found"]),
     ];
     for (manifest, expected) in table {
-        check_rejected(cluster, &["apply", "-f", "-"], manifest.as_bytes(), expected)?;
+        check_rejected(cluster, &["apply", "--no-wait", "-f", "-"], manifest.as_bytes(), expected)?;
     }
     Ok(())
 }
 
 fn check_oversized_manifests(cluster: &Cluster) -> Result<()> {
     let huge = vec![b'#'; 100 << 20];
-    check_rejected(cluster, &["apply", "-f", "-"], &huge, &["stdin", "larger than", "MiB"])?;
+    check_rejected(
+        cluster,
+        &["apply", "--no-wait", "-f", "-"],
+        &huge,
+        &["stdin", "exceeds the manifest size limit", "MiB"],
+    )?;
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
     for level in 1..12 {
         let one = format!("*a{}", level - 1);
         bomb += &format!("a{level}: &a{level} [{}]\n", vec![one; 9].join(", "));
     }
-    check_rejected(cluster, &["apply", "-f", "-"], bomb.as_bytes(), &["stdin"])?;
+    check_rejected(cluster, &["apply", "--no-wait", "-f", "-"], bomb.as_bytes(), &["stdin"])?;
     let deep = format!("a: {}{}\n", "[".repeat(100_000), "]".repeat(100_000));
-    check_rejected(cluster, &["apply", "-f", "-"], deep.as_bytes(), &["stdin"])
+    check_rejected(cluster, &["apply", "--no-wait", "-f", "-"], deep.as_bytes(), &["stdin"])
 }
 
 fn check_unknown_names(cluster: &Cluster) -> Result<()> {
@@ -109,11 +117,16 @@ fn check_unknown_names(cluster: &Cluster) -> Result<()> {
 fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
     let here = cluster.task("good-0")?.node;
     let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != here).collect();
-    check_rejected(cluster, &["migrate", "none-0", "--to", &others[0]], b"", &["none-0"])?;
-    check_rejected(cluster, &["migrate", "good-0", "--to", "node-9"], b"", &["node-9"])?;
-    check_rejected(cluster, &["migrate", "good-0", "--to", &here], b"", &["good-0", &here])?;
+    check_rejected(cluster, &["migrate", "--no-wait", "none-0", "--to", &others[0]], b"", &["none-0"])?;
+    check_rejected(cluster, &["migrate", "--no-wait", "good-0", "--to", "node-9"], b"", &["node-9"])?;
+    check_rejected(cluster, &["migrate", "--no-wait", "good-0", "--to", &here], b"", &["good-0", &here])?;
     cluster.ctl(&["cordon", &others[0]])?;
-    check_rejected(cluster, &["migrate", "good-0", "--to", &others[0]], b"", &[&others[0], "cordoned"])?;
+    check_rejected(
+        cluster,
+        &["migrate", "--no-wait", "good-0", "--to", &others[0]],
+        b"",
+        &[&others[0], "cordoned"],
+    )?;
     cluster.ctl(&["uncordon", &others[0]])?;
     cluster.kill(&others[1])?;
     dray_e2e::wait::until_ok("the node to be lost", std::time::Duration::from_secs(60), || {
@@ -121,7 +134,12 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
         ensure!(lost, "the node isn't lost yet");
         Ok(())
     })?;
-    check_rejected(cluster, &["migrate", "good-0", "--to", &others[1]], b"", &[&others[1], "lost"])?;
+    check_rejected(
+        cluster,
+        &["migrate", "--no-wait", "good-0", "--to", &others[1]],
+        b"",
+        &[&others[1], "lost"],
+    )?;
     cluster.up()?;
     cluster.apply(&shell("ended", 1, "exit 1").replace("backoff: 200ms", "mode: never, backoff: 200ms"))?;
     dray_e2e::wait::until_ok("the task to exit", std::time::Duration::from_secs(30), || {
@@ -131,7 +149,7 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
     })?;
     let node = cluster.task("ended-0")?.node;
     let target = cluster.node_names().into_iter().find(|name| *name != node).context("nodes")?;
-    check_rejected(cluster, &["migrate", "ended-0", "--to", &target], b"", &["ended-0"])?;
+    check_rejected(cluster, &["migrate", "--no-wait", "ended-0", "--to", &target], b"", &["ended-0"])?;
     cluster.ctl(&["delete", "workload", "ended", "--wait", "--timeout", "30s"]).map(drop)
 }
 
@@ -153,7 +171,7 @@ fn check_invalid_images(cluster: &Cluster) -> Result<()> {
     import("empty.tar", b"", &["empty.tar"])?;
     import("noise.tar", &[7; 4096], &["noise.tar", "archive"])?;
     import("truncated.tar", &good[..good.len() / 2], &["truncated.tar", "archive"])?;
-    import("digest.tar", &corrupted(&good), &["digest.tar", "has the digest"])?;
+    import("digest.tar", &corrupted(&good), &["digest.tar", "has digest"])?;
     for (name, archive, entry) in malicious_archives()? {
         import(name, &archive, &[name, entry])?;
     }

@@ -53,7 +53,7 @@ fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
         ensure!(tasks[0] == ("exited".into(), 1, 0), "the first task was run again: {tasks:?}");
         ensure!(tasks[1] == ("exited".into(), 2, 1), "the second task should have restarted once: {tasks:?}");
         let events = cluster.ctl(&["describe", "task", "sums-1"])?;
-        ensure!(events.contains("StartedAnew") && events.contains("is lost"), "{events}");
+        ensure!(events.contains("Rescheduled") && events.contains("is lost"), "{events}");
         cluster.up()?;
         delete(cluster, "sums")
     })
@@ -139,7 +139,7 @@ fn daemon_runs_on_every_node() -> Result<()> {
         nodes.sort();
         ensure!(nodes == cluster.node_names(), "{nodes:?}");
         let drained = cluster.ctl(&["drain", "node-1", "--timeout", "10s"])?;
-        ensure!(drained.contains("nothing on it has to move") && drained.contains("drained"), "{drained}");
+        ensure!(drained.contains("no tasks to migrate") && drained.contains("drained"), "{drained}");
         ensure!(cluster.tasks()?.len() == 3, "the drain stopped the daemon's task");
         Ok(())
     })

@@ -278,7 +278,11 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
         let target = cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
         let migration = cluster.wait_for_migration(&cluster.migrate("held-0", &target)?)?;
         expect_phase(&migration, "aborted")?;
-        ensure!(migration.failure.contains("ghost"), "{:?} doesn't name the file", migration.failure);
+        ensure!(
+            migration.failure.contains("limit for deleted files"),
+            "{:?} doesn't name the file",
+            migration.failure
+        );
         let after = cluster.task("held-0")?;
         ensure!(after.node == before.node && after.epoch == before.epoch && after.restarts == 0, "{after:?}");
         // Only the shell's PID is stable; its children are short-lived.
@@ -304,7 +308,7 @@ fn running_exec_blocks_migration() -> Result<()> {
         wait::until_ok("the dry run to report the exec process", WAIT_TIMEOUT, || {
             let output = cluster.ctl_output(&dry_run, b"")?;
             let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-            ensure!(!output.status.success() && text.contains("from outside (exec)"), "{text}");
+            ensure!(!output.status.success() && text.contains("from outside the container (exec)"), "{text}");
             Ok(())
         })?;
         // Closing stdin makes `cat` exit.
@@ -345,7 +349,7 @@ fn cow_memory_over_limit_blocks_migration() -> Result<()> {
             let output = cluster.ctl_output(&["migrate", "forks-0", "--dry-run"], b"")?;
             let stdout = String::from_utf8_lossy(&output.stdout);
             ensure!(
-                output.status.code() == Some(1) && stdout.contains("over its limit of 67108864"),
+                output.status.code() == Some(1) && stdout.contains("exceeding its limit of 67108864"),
                 "{stdout}"
             );
             Ok(())
@@ -354,7 +358,7 @@ fn cow_memory_over_limit_blocks_migration() -> Result<()> {
         let name = cluster.migrate("forks-0", &target.context("no second node")?)?;
         let migration = cluster.wait_for_migration(&name)?;
         ensure!(
-            migration.phase == "aborted" && migration.failure.contains("over its limit"),
+            migration.phase == "aborted" && migration.failure.contains("exceeding its limit"),
             "{migration:?}"
         );
         let after = cluster.wait_running("forks-0")?;

@@ -117,7 +117,7 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
         ensure!(cluster.ctl(&["logs", "site-0", "-c", "setup"])? == "the first page is there\n");
         ensure!(cluster.ctl(&["describe", "task", "site-0"])?.contains("setup (init)"));
         let unknown = cluster.ctl_refused(&["logs", "site-0", "-c", "nope"], b"")?;
-        ensure!(unknown.contains("it has setup, nginx, writer"), "{unknown}");
+        ensure!(unknown.contains("choose one of: setup, nginx, writer"), "{unknown}");
         exec(
             cluster,
             "site-0",
@@ -223,7 +223,10 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
         let refused = cluster
             .wait_for_migration(&cluster.migrate("duo-0", &source_and_target(cluster, "duo-0")?.1)?)?
             .failure;
-        ensure!(refused.contains("two containers have /tools/pipe open"), "{refused}");
+        ensure!(
+            refused.contains("two containers share the open pipe or deleted file /tools/pipe"),
+            "{refused}"
+        );
         // The exec command may be killed together with its container, so ignore its status.
         cluster.ctl_output(&["exec", "-c", "side", "duo-0", "touch", "/tmp/end"], b"")?;
         wait_for_containers(

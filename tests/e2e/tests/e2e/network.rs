@@ -129,7 +129,7 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
 /// restart.
 #[test]
 fn new_connections_always_reach_a_ready_task() -> Result<()> {
-    with_cluster("anew", THREE_MACHINES, |cluster| {
+    with_cluster("reconnect", THREE_MACHINES, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
         let echo = |replicas: u32| {
             let manifest = talk_command("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]");
@@ -144,12 +144,16 @@ fn new_connections_always_reach_a_ready_task() -> Result<()> {
         let ports = cluster.node_names().into_iter().map(|node| {
             let to = format!("{}:7000", cluster.member(&node)?.underlay());
             wait::until_ok("the published port to be open", WAIT_TIMEOUT, || {
-                wait_for_success(spawn_external(cluster, &["call", &to, "--seconds", "0", "--anew"])?)
+                wait_for_success(spawn_external(cluster, &["call", &to, "--seconds", "0", "--reconnect"])?)
             })?;
-            Ok((node, spawn_external(cluster, &["call", &to, "--seconds", "40", "--anew"])?))
+            Ok((node, spawn_external(cluster, &["call", &to, "--seconds", "40", "--reconnect"])?))
         });
         let ports = ports.collect::<Result<Vec<_>>>()?;
-        cluster.apply(&talk_command("inside", &["call", "echo:7000", "--seconds", "40", "--anew"], ""))?;
+        cluster.apply(&talk_command(
+            "inside",
+            &["call", "echo:7000", "--seconds", "40", "--reconnect"],
+            "",
+        ))?;
         cluster.wait_running("inside-0")?;
         let nodes = cluster.node_names();
         for node in nodes.iter().filter(|node| **node != home).chain([&home]) {

@@ -32,15 +32,15 @@ fn commands_report_accurate_status_and_audit_events() -> Result<()> {
 fn check_crash_loop_and_delete(cluster: &Cluster) -> Result<()> {
     let stderr =
         cluster.ctl_refused(&split_args("apply -f - --wait"), shell("t", 1, "sleep 1; exit 1").as_bytes())?;
-    ensure!(stderr.contains("ends whenever it is started"), "{stderr}");
-    wait_for_output(cluster, "get tasks", "exited with code 1; next try in")?;
+    ensure!(stderr.contains("keeps exiting after it starts"), "{stderr}");
+    wait_for_output(cluster, "get tasks", "exited with code 1; retrying in")?;
     let events = ctl(cluster, "get events --for workload/t --since 1h")?;
     ensure!(
         events.matches("BackOff").count() == 2 && events.contains(" (x") && !events.contains("web"),
         "{events}"
     );
     let stderr = String::from_utf8(cluster.ctl_output(&split_args("delete t web"), b"")?.stderr)?;
-    ensure!(stderr.contains("both a workload and a kind"), "{stderr}");
+    ensure!(stderr.contains("both a workload and an object kind"), "{stderr}");
     ctl(cluster, "delete t")?;
     ensure!(ctl(cluster, "get workloads -o name")?.trim() == "workload/web", "workload t still exists");
     Ok(())
@@ -49,7 +49,7 @@ fn check_crash_loop_and_delete(cluster: &Cluster) -> Result<()> {
 fn check_commands_wait_for_thaw(cluster: &Cluster) -> Result<()> {
     let _failing = cluster.failpoint("node-2", FaultPoint::TargetRestored, FaultAction::Fail)?;
     for (line, expected) in [
-        ("migrate web-0 --wait", "runs on node-1 as before"),
+        ("migrate web-0 --wait", "is still running on node-1"),
         ("checkpoint create web-0 --name early --leave-running", "early"),
     ] {
         let thawing = cluster.failpoint("node-1", FaultPoint::SourceThawing, FaultAction::Pause)?;
@@ -91,7 +91,7 @@ fn check_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
 
 fn check_silent_node_is_shown(cluster: &Cluster) -> Result<()> {
     ctl(cluster, "local cut node-1")?;
-    wait_for_output(cluster, "get tasks", "node-1 is silent")?;
+    wait_for_output(cluster, "get tasks", "node-1 is not responding")?;
     let tasks = ctl(cluster, "get tasks --node node-1")?;
     ctl(cluster, "local join node-1")?;
     ensure!(!tasks.contains("Running"), "{tasks}");
@@ -106,8 +106,8 @@ fn check_status_and_events_without_quorum(cluster: &Cluster) -> Result<()> {
     cluster.kill("scheduler-1")?;
     cluster.kill("scheduler-2")?;
     for (line, expected) in [
-        ("cluster status", &["1 of 3 can be reached", "are frozen", "nodes 2 of 2"][..]),
-        ("get events --by root", &["Exec", "CopyOut", "Draining", "Labelled", "Deleting", "Imported"]),
+        ("cluster status", &["1 of 3 schedulers reachable", "are frozen", "nodes 2 of 2"][..]),
+        ("get events --by root", &["Exec", "CopyOut", "Draining", "Labeled", "Deleting", "Imported"]),
     ] {
         let output = cluster.ctl_output(&split_args(line), b"")?;
         let stdout = String::from_utf8(output.stdout)?;

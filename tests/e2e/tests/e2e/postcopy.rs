@@ -128,7 +128,7 @@ fn lost_source_restarts_task() -> Result<()> {
             Ok(())
         })?;
         let events = cluster.events()?;
-        let why = format!("{} was lost before all of it had come", scene.source);
+        let why = format!("{} was lost before the post-copy completed", scene.source);
         ensure!(
             events.iter().any(|event| event.message.contains(&why)),
             "no event contains {why:?}: {events:?}"

@@ -143,7 +143,7 @@ fn memory_uses_parallel_streams() -> Result<()> {
             migration.bytes
         );
         let log = cluster.log(&scene.source)?;
-        ensure!(log.contains("a further connection"), "the migration used only one connection");
+        ensure!(log.contains("opened parallel memory stream"), "the migration used only one connection");
         for target in [scene.source.clone(), scene.target.clone()] {
             cluster.migrate_and_wait("load-0", &target)?;
             scene.load.check().with_context(|| format!("on {target}"))?;
@@ -446,10 +446,13 @@ fn dry_run_has_no_side_effects() -> Result<()> {
         };
         let before = snapshot()?;
         let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
-        ensure!(text.contains(&scene.target) && !text.contains("could not be asked"), "{text}");
+        ensure!(
+            text.contains(&scene.target) && !text.contains("failed to check the task's requirements"),
+            "{text}"
+        );
         let cut = Partition::between(cluster, &scene.source, &scene.target)?;
         let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
-        ensure!(text.contains("the target could not be asked"), "{text}");
+        ensure!(text.contains("failed to check the task's requirements on the target"), "{text}");
         drop(cut);
         ensure!(snapshot()? == before, "the dry run changed the task or created a migration");
         scene.load.check()?;
@@ -457,7 +460,7 @@ fn dry_run_has_no_side_effects() -> Result<()> {
         let waiting = cluster.connect_tcp("load-0", dray_e2e::load::BACKLOG_PORT, &scene.target)?;
         let output = cluster.ctl_output(&["migrate", "load-0", "--to", &scene.target, "--dry-run"], b"")?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        ensure!(text.contains("doesn't accept the 1 connections"), "{text:?} doesn't name the blocker");
+        ensure!(text.contains("is not accepting 1 pending connections"), "{text:?} doesn't name the blocker");
         drop(waiting);
         scene.finish()
     })

@@ -149,7 +149,7 @@ fn unaccepted_connections_abort_migration_and_survive() -> Result<()> {
             (0..3).map(|_| cluster.connect_tcp("load-0", BACKLOG_PORT, &watcher)).collect::<Result<_>>()?;
         let migration = cluster.wait_for_migration(&cluster.migrate("load-0", &away)?)?;
         ensure!(migration.phase == "aborted", "{}", migration.phase);
-        let expected = "doesn't accept the 3 connections";
+        let expected = "is not accepting 3 pending connections";
         ensure!(migration.failure.contains(expected), "{:?} doesn't contain {expected:?}", migration.failure);
         client.check()?;
         ensure!(client.request("accept")? == "3", "connections were lost from the accept queue");
@@ -236,7 +236,11 @@ fn chrooted_task_cannot_leak_host_files() -> Result<()> {
         })?;
         let migration = cluster.wait_for_migration(&cluster.migrate("jailed-0", &away)?)?;
         expect_phase(&migration, "aborted")?;
-        ensure!(migration.failure.contains("has changed its root to /jail"), "{}", migration.failure);
+        ensure!(
+            migration.failure.contains("has changed its root directory to /jail"),
+            "{}",
+            migration.failure
+        );
         ensure!(cluster.wait_running("jailed-0")?.restarts == 0, "the task was restarted");
         cluster.audit()
     })

@@ -166,10 +166,10 @@ fn deleted_node_rejoins_as_new_node() -> Result<()> {
         let dead = cluster.wait_running("db-0")?.node;
         cluster.power_off(&dead)?;
         let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
-        ensure!(refusal.contains("is ready"), "{refusal:?}");
+        ensure!(refusal.contains("is still ready"), "{refusal:?}");
         wait::until_ok("the node to be lost", FAILOVER_TIMEOUT, || {
             let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
-            ensure!(refusal.contains("tasks wait for") && refusal.contains("db-0"), "{refusal:?}");
+            ensure!(refusal.contains("tasks are waiting for") && refusal.contains("db-0"), "{refusal:?}");
             Ok(())
         })?;
         cluster.ctl(&["delete", "node", &dead, "--force", "--wait", "--timeout", "30s"])?;
@@ -230,7 +230,7 @@ fn drain_and_rebalance_restart_no_task() -> Result<()> {
         ensure!(cluster.nodes()?.iter().all(|node| node.tasks == 2), "{:?}", cluster.nodes()?);
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
         let again = cluster.ctl(&["rebalance"])?;
-        ensure!(again.contains("no migrations planned: no task would gain"), "{again}");
+        ensure!(again.contains("no migrations planned: no task would benefit"), "{again}");
         for client in clients {
             client.wait_for_progress(WAIT_TIMEOUT)?;
             let tally = client.stop();

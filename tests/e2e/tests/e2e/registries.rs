@@ -31,9 +31,9 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             cluster,
             "apply --no-wait -f -",
             &shop.replace(":1.0", ":1.1"),
-            &["manifest unknown", "closest tags are: 1.0"],
+            &["manifest unknown", "similar tags: 1.0"],
         )?;
-        expect_failure(cluster, "apply -f -", &with_pull_policy(&shop, "never"), &["no node has"])?;
+        expect_failure(cluster, "apply -f -", &with_pull_policy(&shop, "never"), &["not found on any node"])?;
         expect_success(cluster, "apply -f - --dry-run", &shop, &["created (dry run)", "would be pulled"])?;
         ensure!(
             cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(),
@@ -47,7 +47,7 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             cluster,
             "apply --no-wait -f -",
             &with_pull_policy(&shop, "always"),
-            &["pull ", "Mi of ", "created"],
+            &["pulling ", "Mi of ", "created"],
         )?;
         wait::until_ok("a task to wait for its image", WAIT_TIMEOUT, || {
             expect_success(cluster, "get tasks", "", &["pulling(", "% of "])
@@ -70,8 +70,13 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             &workload("more", 3, &format!("{host}/shop:1.0")),
             &["created"],
         )?;
-        expect_failure(cluster, &format!("image pull {host}/shop:1.0"), "", &["can't be reached"])?;
-        expect_success(cluster, &format!("registry logout {host}"), "", &["other settings stay"])?;
+        expect_failure(
+            cluster,
+            &format!("image pull {host}/shop:1.0"),
+            "",
+            &["failed to connect to the registry"],
+        )?;
+        expect_success(cluster, &format!("registry logout {host}"), "", &["other settings were kept"])?;
         ensure!(!cluster.ctl(&["registry", "list"])?.contains(USER), "the credentials remain after logout");
         Ok(())
     })
@@ -95,7 +100,7 @@ fn pull_and_push_fail_over_to_another_node() -> Result<()> {
             cluster,
             &format!("image pull {host}/app:1 --node node-1"),
             "",
-            &["can't be reached"],
+            &["failed to connect to the registry"],
         )?;
         expect_success(
             cluster,
@@ -143,7 +148,7 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
 
 /// Logs the cluster in to the registry step by step, following the hint in each error message.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
-    expect_failure(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
+    expect_failure(cluster, "apply -f -", manifest, &["stdin:10", "is not trusted", "--authority"])?;
     expect_success(
         cluster,
         &format!("registry login {host} --authority {}/registry.pem", dir.display()),
@@ -152,8 +157,8 @@ fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<(
     )?;
     expect_failure(cluster, "apply -f -", manifest, &["authentication required", "--username"])?;
     let login = format!("registry login {host} -u {USER}");
-    expect_failure(cluster, &login, "", &["no terminal", "--password-stdin"])?;
-    expect_failure(cluster, &format!("{login} --password-stdin"), "wrong", &["not allowed"])?;
+    expect_failure(cluster, &login, "", &["without a terminal", "--password-stdin"])?;
+    expect_failure(cluster, &format!("{login} --password-stdin"), "wrong", &["access denied"])?;
     expect_success(cluster, &format!("{login} --password-stdin"), PASSWORD, &["logged in"])?;
     expect_success(cluster, "registry list", "", &[host, USER])
 }
@@ -171,11 +176,11 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
         expect_failure(cluster, &format!("image pull {}/app:1", registry.address), "", &["--plain-http"])?;
         expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
         front.set_faults(&[Corrupt, Corrupt]);
-        expect_failure(cluster, &pull, "", &["digest doesn't match", "once more", "twice"])?;
+        expect_failure(cluster, &pull, "", &["digest mismatch", "retrying once", "twice"])?;
         front.set_faults(&[RateLimit(21_600)]);
-        expect_failure(cluster, &pull, "", &["you have pulled too much", "wait 21600 s"])?;
+        expect_failure(cluster, &pull, "", &["you have pulled too much", "retry after 21600 s"])?;
         front.set_faults(&[Stall]);
-        expect_failure(cluster, &format!("{pull} --timeout 1s"), "", &["longer than 1s"])?;
+        expect_failure(cluster, &format!("{pull} --timeout 1s"), "", &["timed out after 1s"])?;
         registry.put_image("large:1", &[&Layer::from_script("head -c 13M /dev/urandom >file")?])?;
         expect_failure(
             cluster,
@@ -198,7 +203,7 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
         })?;
 
         front.set_faults(&[Corrupt, Fail, RateLimit(1), Truncate, Stall, IgnoreRange]);
-        expect_success(cluster, &pull, "", &["503", "trying again in 1s", "nothing has arrived", "pulled"])?;
+        expect_success(cluster, &pull, "", &["503", "retrying in 1s", " s without data", "pulled"])?;
         let offsets = front.offsets();
         ensure!(matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled), "{offsets:?}");
         expect_success(cluster, &format!("run --rm {host}/app:1 cat /version"), "", &["one"])?;
@@ -233,7 +238,7 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
         let (host, base) = (registry.address, Layer::shell()?);
         let image = registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
-        expect_success(cluster, &login, PASSWORD, &["has asked for no password"])?;
+        expect_success(cluster, &login, PASSWORD, &["did not request authentication"])?;
         // An image is replicated to three nodes. When the fourth pulls it, the layers come from those nodes,
         // not the registry.
         for node in cluster.node_names() {
@@ -268,7 +273,7 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
         registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?,
         format!("{}/app", registry.address),
     );
-    expect_failure(cluster, &format!("image pull {name}:foreign"), "", &["only for: linux/s390x"])?;
+    expect_failure(cluster, &format!("image pull {name}:foreign"), "", &["available: linux/s390x"])?;
     expect_success(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
     expect_success(
         cluster,

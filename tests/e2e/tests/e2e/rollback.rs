@@ -186,7 +186,10 @@ fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
         // The restarted agent has tried to thaw the task by now, or is about to.
         let logged = || cluster.log(&scene.source);
         wait::until_ok("the agent to wait for CRIU", WAIT_TIMEOUT, || {
-            ensure!(logged()?.contains("still holds process"), "the agent hasn't logged that it waits");
+            ensure!(
+                logged()?.contains("to detach from container process"),
+                "the agent hasn't logged that it waits"
+            );
             Ok(())
         })?;
         drop(stopped);
@@ -209,7 +212,7 @@ fn criu_killed_during_restore_aborts_migration() -> Result<()> {
             let migration = cluster.wait_for_migration(&name)?;
             expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             // The abort must be caused by CRIU's exit, not by the migration deadline.
-            ensure!(migration.failure.contains("ended"), "{point:?}: {}", migration.failure);
+            ensure!(migration.failure.contains("exited"), "{point:?}: {}", migration.failure);
             scene.check_outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
         scene.finish()
@@ -234,7 +237,7 @@ fn unreported_criu_exit_aborts_migration() -> Result<()> {
         drop(stopped);
         let migration = cluster.wait_for_migration(&name)?;
         expect_phase(&migration, "aborted")?;
-        ensure!(migration.failure.contains("ended"), "{}", migration.failure);
+        ensure!(migration.failure.contains("exited"), "{}", migration.failure);
         scene.check_outcome(cluster, &migration)?;
         scene.finish()
     })
@@ -264,7 +267,7 @@ fn task_survives_full_run_directory() -> Result<()> {
             let stdout =
                 cluster.ctl_output(&["migrate", "redis-0", "--to", &scene.target, "--dry-run"], b"")?;
             let stdout = String::from_utf8_lossy(&stdout.stdout);
-            ensure!(stdout.contains("of the agent's run directory here"), "{stdout}");
+            ensure!(stdout.contains("in the source agent's run directory"), "{stdout}");
             drop(full);
         }
         cluster.migrate_and_wait("redis-0", &scene.target)?;

@@ -76,7 +76,7 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
         )?;
         wait::until_ok("the restarted agent to contact the new cluster", WAIT_TIMEOUT, || {
             ensure!(
-                cluster.log(&task.node)?.contains("and the scheduler to cluster"),
+                cluster.log(&task.node)?.contains("but the scheduler belongs to cluster"),
                 "cluster mismatch not logged"
             );
             Ok(())

@@ -113,7 +113,7 @@ fn check_no_leak(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
 fn deploy_shop(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let refused = cluster.ctl_refused(&["apply", "-f", "-"], SHOP_MANIFEST.as_bytes())?;
-    ensure!(refused.contains("there is no secret db") && !refused.contains("no config"), "{refused}");
+    ensure!(refused.contains("secret db not found") && !refused.contains("config create"), "{refused}");
     ensure!(!cluster.ctl(&["config", "ls"])?.contains("site"), "a rejected `apply` stored a config");
     store_secret(cluster, "create", "password", "first")?;
     store_secret(cluster, "set", "key", "short")?;
@@ -155,13 +155,13 @@ fn secrets_migrate_update_in_place_and_never_leak() -> Result<()> {
         cluster.ctl(&["config", "set", "site", "--replace", "--from-literal", "a=three"])?;
         wait_for_output(cluster, all, "first much-longer 400:1000 three")?;
         let refused = format!("{:#?}", cluster.migrate_and_wait("shop-0", &home).map(drop));
-        ensure!(refused.contains("earlier version of /etc/site/a"), "{refused}");
+        ensure!(refused.contains("/etc/site/a open, which was replaced"), "{refused}");
         wait_for_output(cluster, "kill $(cat /tmp/holder)", "")?;
         cluster.migrate_and_wait("shop-0", &home)?;
         wait_for_output(cluster, all, "first much-longer 400:1000 three")?;
         ensure!(cluster.task("shop-0")?.restarts == 0, "the task was restarted");
 
-        ensure!(cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("used by workload/shop"));
+        ensure!(cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("in use by workload/shop"));
         cluster.ctl_with_stdin(&["delete", "-f", "-", "--wait", "--volumes"], SHOP_MANIFEST.as_bytes())?;
         ensure!(
             find_secret_files(cluster, &home, 0, "/run/dray")?.is_empty(),
@@ -189,9 +189,9 @@ fn secret_change_rolls_out_and_bad_value_rolls_back() -> Result<()> {
         wait_for_output(cluster, own, "PASSWORD=second")?;
         cluster.ctl(&["secret", "create", "p-s-env", "--from-literal", "a=b"])?;
         let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
-        for verb in ["apply", "--no-wait", "delete"] {
+        for verb in ["apply", "delete"] {
             let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
-            ensure!(refused.contains("secret/p-s-env exists and doesn't belong"), "{refused}");
+            ensure!(refused.contains("secret/p-s-env already exists and does not belong"), "{refused}");
         }
         ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{SECRET_PREFIX}bad"));
         Ok(())

@@ -91,7 +91,7 @@ fn port_conflicts_use_current_listeners() -> Result<()> {
         let listen = || in_netns(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
         let listener = listen()?;
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], publishing(8099).as_bytes())?;
-        ensure!(refused.contains("something else listens on port 8099 of node-2"), "{refused}");
+        ensure!(refused.contains("port 8099 is already in use on node-2"), "{refused}");
         drop(listener);
         cluster.apply(&publishing(8099))?;
         let _later_listener = listen()?;

@@ -1,4 +1,4 @@
-//! Commands that act on a single task: attach, cp, diff, commit, top, stats, pause, wait, edit and rename.
+//! Commands that act on a single task: attach, cp, diff, commit, top, stats, pause, wait and edit.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
@@ -103,7 +103,7 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
         let terminal = AttachSession::start(cluster, "box-0")?;
         terminal.type_and_expect("x=6; stty size\n", "33 111")?;
         migrate_to_other_node(cluster, "box-0")?;
-        terminal.type_and_expect("", "Attached again")?;
+        terminal.type_and_expect("", "Reattached")?;
         terminal.type_and_expect("sh -c \"echo is $((x*7)); sleep 999\"\n", "is 42")?;
         terminal.type_and_expect("\x03", "^C")?;
         terminal.type_and_expect("echo code $?\n", "code 130")?;
@@ -115,13 +115,13 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
         // The files of an exited task can still be read.
         check_contains(&ctl(cluster, "cp box-0:/out -")?, "result\n")?;
         check_contains(&ctl(cluster, "diff box-0")?, "A /out")?;
-        check_rejected(cluster, "cp /etc/passwd box-0:/", "has ended")?;
+        check_rejected(cluster, "cp /etc/passwd box-0:/", "container that has exited")?;
 
         let pipe = AttachSession::start(cluster, "pipe-0")?;
         // Ctrl-V escapes the first newline, so the terminal delivers both lines together.
         pipe.type_and_expect("one\x16\ntwo\n", "got one")?;
         migrate_to_other_node(cluster, "pipe-0")?;
-        pipe.type_and_expect("", "Attached again")?;
+        pipe.type_and_expect("", "Reattached")?;
         sh(cluster, "pipe-0", "touch /go")?;
         pipe.type_and_expect("", "got two")?;
         pipe.type_and_expect_exit("9\n", 9)?;

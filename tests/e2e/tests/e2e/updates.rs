@@ -35,7 +35,7 @@ fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
 /// Checks that only the last task was updated, and that it was then rolled back to the previous release.
 fn check_last_task_rolled_back(cluster: &Cluster, before: &[u64]) -> Result<()> {
     let status = cluster.ctl_refused(&["rollout", "status", "web"], b"")?;
-    ensure!(status.contains("revision 2 has failed"), "{status}");
+    ensure!(status.contains("revision 2 failed"), "{status}");
     wait::until_ok("the previous release to be restored", WAIT_TIMEOUT, || {
         let after = epochs(cluster)?;
         ensure!(
@@ -58,7 +58,7 @@ fn crashing_release_rolls_back_after_one_task() -> Result<()> {
         apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "10s"))?;
         let before = epochs(cluster)?;
         let stderr = apply_failing(cluster, &release("echo no such database; exit 3", "10s"))?;
-        ensure!(stderr.contains("revision 2 has failed; revision 3 replaces it"), "{stderr}");
+        ensure!(stderr.contains("revision 2 failed; replaced by revision 3"), "{stderr}");
         ensure!(stderr.contains("task/web-2") && stderr.contains("| no such database"), "{stderr}");
         check_last_task_rolled_back(cluster, &before)?;
         let history = cluster.ctl(&["rollout", "history", "web"])?;
@@ -75,7 +75,7 @@ fn late_failing_release_rolls_back() -> Result<()> {
         let before = epochs(cluster)?;
         let stderr =
             apply_failing(cluster, &release("echo working; sleep 2; echo out of luck; exit 1", "5s"))?;
-        ensure!(stderr.contains("revision 2 has failed") && stderr.contains("| out of luck"), "{stderr}");
+        ensure!(stderr.contains("revision 2 failed") && stderr.contains("| out of luck"), "{stderr}");
         check_last_task_rolled_back(cluster, &before)?;
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
@@ -93,10 +93,10 @@ fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
         ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");
 
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], copy.as_bytes())?;
-        ensure!(refused.contains("has changed since"), "{refused}");
+        ensure!(refused.contains("has been modified since"), "{refused}");
 
         let undone = cluster.ctl(&["rollout", "undo", "web", "--wait", "--timeout", "60s"])?;
-        ensure!(undone.contains("goes back to revision 1, as revision 3"), "{undone}");
+        ensure!(undone.contains("rolling back to revision 1 (new revision 3)"), "{undone}");
         for task in ["web-0", "web-1", "web-2"] {
             ensure!(cluster.ctl(&["logs", task])?.contains("first"), "{task} still runs the second release");
         }
@@ -111,7 +111,7 @@ fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
     with_cluster("start-first", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let release = |word: &str| {
-            let policy = "  update: { minReady: 500ms, order: startFirst }\n  disruptionBudget: 0\n";
+            let policy = "  update: { minReady: 500ms, order: startFirst }\n  disruptionBudget: { maxUnavailable: 0 }\n";
             format!("{}{policy}", shell("web", 2, &format!("echo {word}; {HEALTHY_SCRIPT}")))
         };
         apply_and_wait(cluster, &release("first"))?;
@@ -119,7 +119,8 @@ fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
         wait::until("the rolling update to finish", WAIT_TIMEOUT, || {
             let tasks = cluster.tasks()?;
             let ready = tasks.iter().filter(|task| task.ready).count();
-            ensure!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
+            // Not `ensure!`: `until` would retry the error.
+            assert!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
             Ok((tasks.len() == 2 && tasks.iter().all(|task| task.epoch > 1)).then_some(()))
         })?;
         ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");

@@ -73,7 +73,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
                 corruptions_for(row),
             )?)?;
             let named =
-                moved.failure.split_once("the move would change the task: ").map_or("", |parts| parts.1);
+                moved.failure.split_once("the migration would change the task: ").map_or("", |parts| parts.1);
             ensure!(named.contains(&row.to_string()), "{row:?}: {moved:?}");
             ensure!(
                 cluster.wait_running(TASK)?.node == home && next_report(cluster)? == baseline,
@@ -162,7 +162,7 @@ fn ownerless_connections_are_drained_or_reported() -> Result<()> {
 
         cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
         let refused = cluster.wait_for_migration(&cluster.migrate(TASK, &server.node)?)?;
-        ensure!(refused.failure.contains("1 Unix connections aren't accepted"), "{refused:?}");
+        ensure!(refused.failure.contains("1 Unix socket connections not yet accepted"), "{refused:?}");
         Ok(())
     })
 }

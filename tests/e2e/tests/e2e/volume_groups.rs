@@ -141,7 +141,7 @@ fn compose_volume_follows_its_service() -> Result<()> {
         };
         let apart = [("db", "'rows:/rows'"), ("app", "'up:/up'")];
         ensure!(
-            apply(&apart)?.contains("is new") && !apply(&apart)?.contains("volume"),
+            apply(&apart)?.contains("will be created empty") && !apply(&apart)?.contains("volume"),
             "only the first apply should report the new volumes"
         );
         ensure!(
@@ -199,9 +199,9 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
         cluster.ctl(&["cordon", &third])?;
         let full = FullDisk::of(&cluster.data_dir(&home)?)?;
         wait_for_output(cluster, "get events", "ReplicaBehind")?;
-        wait_for_output(cluster, "describe volume db-0/wal", "no room beyond its reserve")?;
+        wait_for_output(cluster, "describe volume db-0/wal", "less than the reserve of")?;
         cluster.ctl(&["local", "cut", &primary])?;
-        wait_for_output(cluster, "describe task db-0", "more than maxLag (10s)")?;
+        wait_for_output(cluster, "describe task db-0", "exceeds maxLag (10s)")?;
         drop(full);
         cluster.ctl(&["volume", "failover", "db-0"])?;
         wait::until("the failover", WAIT_TIMEOUT, || {
@@ -237,9 +237,9 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         let file = std::fs::File::create(&log)?;
         let mut service = volume("backup --all --init --every 10s --keep-within 1h")?;
         let mut service = service.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
-        let saved = logged("trying again")
+        let saved = logged("will retry")
             .and_then(|()| cluster.ctl(&["local", "start", "scheduler-1"]))
-            .and_then(|_| logged("volume/db-0/wal saved"));
+            .and_then(|_| logged("volume/db-0/wal backed up"));
         service.kill()?;
         service.wait()?;
         saved?;

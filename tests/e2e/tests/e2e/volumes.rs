@@ -112,7 +112,7 @@ fn data_survives_edits_restarts_scaling_and_workload_deletion() -> Result<()> {
         cluster.apply(&marker_manifest("three", ""))?;
         wait_for_markers(cluster, "one two")?;
         let refused = cluster.ctl_refused(&["delete", "volume", "db-0/data"], b"")?;
-        ensure!(refused.contains("task db-0 uses volume db-0/data"), "{refused}");
+        ensure!(refused.contains("volume db-0/data is in use by task db-0"), "{refused}");
         cluster.ctl(&["delete", "db", "--wait"])?;
         cluster.apply(&marker_manifest("four", ""))?;
         wait_for_markers(cluster, "one three two")?;
@@ -205,7 +205,7 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
             "the count had reached {counted}, but resumed at {count:?}"
         );
         let events = cluster.ctl(&["get", "events"])?;
-        ensure!(events.contains("TookOver"), "{events}");
+        ensure!(events.contains("FailedOver"), "{events}");
         cluster.set_partitioned(&home, false)?;
         cluster.audit()
     })
@@ -234,8 +234,7 @@ fn volume_grows_without_replacing_task() -> Result<()> {
             "the volume to grow, or the status to report a pending resize",
             WAIT_TIMEOUT,
             || {
-                let waits =
-                    cluster.task("db-0")?.message.contains("becomes larger when the task is started anew");
+                let waits = cluster.task("db-0")?.message.contains("will be resized when the task restarts");
                 Ok((waits || mebibytes()? > 3 * small).then_some(waits))
             },
         )?;
@@ -271,7 +270,7 @@ fn backup_restores_deleted_file() -> Result<()> {
         let refused = restic("secret", &["backup", "db-0/data"])
             .expect_err("a backup without a repository must fail")
             .to_string();
-        ensure!(refused.contains("`--init` makes one"), "{refused}");
+        ensure!(refused.contains("use --init to create it"), "{refused}");
         restic("secret", &["backup", "db-0/data", "--init"])?;
         let size = || {
             Ok::<_, anyhow::Error>(std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout)
@@ -336,7 +335,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
         }
         cluster.apply(&host_path_manifest("other", "/etc"))?;
         let tasks = cluster.ctl(&["get", "tasks", "-o", "wide"])?;
-        ensure!(tasks.contains("3 not offering /etc"), "{tasks}");
+        ensure!(tasks.contains("3 without host path /etc"), "{tasks}");
         cluster.ctl(&["delete", "workload", "other", "--wait"])?;
 
         // A host path that is a symlink is rejected, because a container could have planted it.
@@ -355,7 +354,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
             nodes[..2].iter().find(|node| **node != home).cloned().context("no second node")
         };
         let refused = cluster.ctl_refused(&["migrate", "stays-0", "--to", &target("stays-0")?], &[])?;
-        ensure!(refused.contains("isn't the same on both nodes"), "{refused}");
+        ensure!(refused.contains("is not shared by both nodes"), "{refused}");
         cluster.migrate_and_wait("moves-0", &target("moves-0")?)?;
         let count =
             || -> Result<usize> { Ok(std::fs::read_to_string(shared.join("numbers"))?.lines().count()) };

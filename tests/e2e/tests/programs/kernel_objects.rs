@@ -66,7 +66,7 @@ fn posix_message_queue_blocks_migration() -> Result<()> {
 
 #[test]
 fn semaphore_eventfd_blocks_migration() -> Result<()> {
-    check_blocks_migration("semaphore-fd", "an eventfd made with EFD_SEMAPHORE")
+    check_blocks_migration("semaphore-fd", "an eventfd created with EFD_SEMAPHORE")
 }
 
 /// A load that rewrites 96 MiB continuously, as fast as the CPU allows.

@@ -94,7 +94,7 @@ fn wait_for_next_version(cluster: &Cluster) -> Result<()> {
 fn cluster_version(cluster: &Cluster) -> Result<u64> {
     let status: serde_json::Value =
         serde_json::from_str(&cluster.ctl(&["cluster", "status", "-o", "json"])?)?;
-    status["level"].as_u64().context("the status has no cluster version")
+    status["clusterVersion"].as_u64().context("the status has no cluster version")
 }
 
 /// Checks that an agent downgraded after the cluster version increased logs both protocol versions, and
@@ -105,7 +105,7 @@ fn check_old_agent_is_rejected(cluster: &mut Cluster, client: &CounterClient) ->
     wait::until_ok("the old agent to log the version mismatch", WAIT_TIMEOUT, || {
         let log = cluster.log("node-1")?;
         ensure!(
-            log.contains("speaks version 1 of the agent protocol, and the cluster speaks version 2"),
+            log.contains("supports version 1 of the agent protocol, but the cluster uses version 2"),
             "{log}"
         );
         Ok(())

@@ -206,8 +206,8 @@ impl Scheduler {
         let mut nodes = concerned.nodes.clone();
         if concerned.checkpoints {
             let assignments = CheckpointAssignments::of(state);
-            nodes.extend(assignments.changed_since(&self.duties).cloned());
-            self.duties = assignments;
+            nodes.extend(assignments.changed_since(&self.assignments).cloned());
+            self.assignments = assignments;
         }
         // Checking every node is too slow in a large cluster.
         let checks_all = concerned.all || self.sessions.len() <= FULL_CHECK_SESSIONS_MAX;
@@ -218,7 +218,7 @@ impl Scheduler {
             if !is_concerned && !checks_all {
                 continue;
             }
-            let next = assignment_with(state, &name, &self.duties);
+            let next = assignment_with(state, &name, &self.assignments);
             if !is_concerned {
                 let (sent, next) = (without_holders(session.sent.clone()), without_holders(next));
                 let update = diff_to_send(state, &sent, &next);

@@ -80,7 +80,7 @@ fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
             // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs test: the VM
             // has no `docs/`.
             let command = format!(
-                "{MOUNT}/tests/{part} --test-threads 1 --skip performance:: --skip the_documentation"
+                "{MOUNT}/tests/{part} --test-threads 1 --skip performance:: --skip compatibility_doc"
             );
             let output = guest.try_run(&as_service(&command), TEST_BINARY_TIMEOUT)?;
             let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();

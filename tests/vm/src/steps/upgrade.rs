@@ -56,7 +56,7 @@ fn await_cluster_version(cluster: &VmCluster) -> Result<()> {
     wait::until_ok("the cluster version to increase", LONG_TIMEOUT, || {
         let status = cluster.ctl("cluster status -o json")?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
-        ensure!(status["level"] == 2, "{status}");
+        ensure!(status["clusterVersion"] == 2, "{status}");
         Ok(())
     })
 }

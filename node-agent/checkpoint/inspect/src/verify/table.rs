@@ -2,7 +2,7 @@
 //! migration affects it.
 //!
 //! The tables in `docs/compatibility.md` are generated from this file:
-//! `UPDATE_DOCS=1 cargo test -p container-checkpoint table`.
+//! `UPDATE_DOCS=1 cargo test -p checkpoint-inspect table`.
 
 use std::fmt;
 
@@ -89,7 +89,7 @@ const DISABLED_FEATURES: &[(&str, &str)] = &[
     ),
     ("dnotify, which inotify has replaced", "`F_NOTIFY`"),
     (
-        "Restartable sequences, which would allow a [sandbox escape](security.md#while-it-is-moved-or-saved). glibc doesn't need them; TCMalloc falls back to per-thread caches",
+        "Restartable sequences, which would allow a [sandbox escape](security.md#during-migrations-and-checkpoints). glibc doesn't need them; TCMalloc falls back to per-thread caches",
         "`rseq`",
     ),
 ];
@@ -197,12 +197,13 @@ pub fn markdown() -> String {
 
 #[cfg(test)]
 mod tests {
-    const BEGIN: &str = "<!-- Made from node-agent/checkpoint/src/verify/table.rs: change it there. -->\n";
+    const BEGIN: &str =
+        "<!-- Made from node-agent/checkpoint/inspect/src/verify/table.rs: change it there. -->\n";
     const END: &str = "<!-- End of what is made. -->";
 
     #[test]
     fn compatibility_doc_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/compatibility.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/compatibility.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, after) = (page.split_once(BEGIN).unwrap().0, page.split_once(END).unwrap().1);
         let wanted = format!("{before}{BEGIN}\n{}\n{END}{after}", super::markdown());

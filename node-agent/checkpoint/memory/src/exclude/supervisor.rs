@@ -46,7 +46,7 @@ pub fn exclude_memory(
             Supervisor { criu, listener, excluded, segments }.run();
         }
     };
-    thread::Builder::new().name("withhold".to_owned()).spawn(run).map_err(InjectError::Thread)?;
+    thread::Builder::new().name("exclude-pages".to_owned()).spawn(run).map_err(InjectError::Thread)?;
     Ok(active)
 }
 

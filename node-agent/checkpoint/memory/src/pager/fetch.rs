@@ -94,7 +94,7 @@ impl<'a> Fetcher<'a> {
                     true
                 }
                 Err(ref cause) if cause.kind() == io::ErrorKind::WouldBlock => {
-                    self.connection = Some(line);
+                    (self.connection, self.buffer) = (Some(line), buffer);
                     break;
                 }
                 Ok(None) | Err(_) => false,
