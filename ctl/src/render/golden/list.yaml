@@ -42,7 +42,7 @@ items:
       order: stopFirst
       parallelism: 1
       minReady: 10s
-      deadline: 10m
+      progressDeadline: 10m
       onFailure: rollback
     egress: all
     sessionAffinity: none
@@ -180,7 +180,7 @@ items:
   epoch: 3
   phase: cleaned
   reason: user
-  terms:
+  params:
     mode: auto
     engine: writeProtect
     downtimeBudgetMs: 100
@@ -213,24 +213,24 @@ items:
   - number: 1
     sentBytes: 268435456
     dirtyBytes: 14680064
-    tookUs: 1700000
+    durationUs: 1700000
   - number: 2
     sentBytes: 14680064
     dirtyBytes: 900000
-    tookUs: 110000
+    durationUs: 110000
   steps:
   - side: target
     name: prepare
-    beganAt: "2023-11-14T22:13:20.000500Z"
-    tookUs: 39200
+    startedAt: "2023-11-14T22:13:20.000500Z"
+    durationUs: 39200
   - side: source
     name: dump
-    beganAt: "2023-11-14T22:13:20.052000Z"
-    tookUs: 31400
+    startedAt: "2023-11-14T22:13:20.052000Z"
+    durationUs: 31400
   - side: target
     name: restore
-    beganAt: "2023-11-14T22:13:20.085000Z"
-    tookUs: 42700
+    startedAt: "2023-11-14T22:13:20.085000Z"
+    durationUs: 42700
   bytes: 270000000
   sent:
     memory: 268000000
@@ -251,7 +251,7 @@ items:
   phase: aborted
   reason: user
   failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \e[1m this"
-  terms:
+  params:
     mode: auto
     engine: writeProtect
     downtimeBudgetMs: 100
@@ -286,7 +286,7 @@ items:
   epoch: 3
   phase: preCopy
   reason: user
-  terms:
+  params:
     mode: auto
     engine: writeProtect
     downtimeBudgetMs: 100
@@ -378,7 +378,7 @@ items:
         order: stopFirst
         parallelism: 1
         minReady: 10s
-        deadline: 10m
+        progressDeadline: 10m
         onFailure: rollback
       egress: all
       sessionAffinity: none
@@ -386,11 +386,11 @@ items:
     digest: sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
     sizeBytes: 11534336
     at: "2023-11-14T22:13:21.400Z"
-  figures:
+  stats:
     memoryBytes: 268435456
     contentBytes: 41943040
     freezeUs: 48300
-    tookUs: 2310000
+    durationUs: 2310000
   holders:
   - node-1
   - node-3
@@ -446,7 +446,7 @@ items:
         order: stopFirst
         parallelism: 1
         minReady: 10s
-        deadline: 10m
+        progressDeadline: 10m
         onFailure: rollback
       egress: all
       sessionAffinity: none
@@ -502,7 +502,7 @@ items:
         order: stopFirst
         parallelism: 1
         minReady: 10s
-        deadline: 10m
+        progressDeadline: 10m
         onFailure: rollback
       egress: all
       sessionAffinity: none
@@ -510,11 +510,11 @@ items:
     digest: sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
     sizeBytes: 11534336
     at: "2023-11-14T22:13:21.400Z"
-  figures:
+  stats:
     memoryBytes: 268435456
     contentBytes: 41943040
     freezeUs: 48300
-    tookUs: 2310000
+    durationUs: 2310000
   holders: []
   createdAt: "2023-11-14T22:13:20.000Z"
 - apiVersion: dray/v1
@@ -534,7 +534,7 @@ items:
   task: db-0
   createdAt: "2023-11-14T22:13:20.000Z"
   directory: db-0.data.1700000000000@m-7
-  copy:
+  replica:
     node: node-3
     at: "2023-11-14T22:22:38.000Z"
     directory: db-0.data.1700000000000@c-90
