@@ -1,17 +1,17 @@
 #!/bin/bash
-# Prepares a Debian 12 machine for running Dray and for building it. Idempotent: what is already there is left alone.
+# Prepares a Debian 12 machine for running and building Dray. Idempotent.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 readonly here
 
-# Running: networks and their packet filter, the probes and, for a CRIU from a later Debian, what fetches and unpacks it.
+# Runtime: networking and the firewall, the probes, and tools to download and unpack CRIU from a newer Debian release.
 readonly running_packages=(
     iproute2 busybox-static perl-base
     ca-certificates debian-archive-keyring xz-utils zstd util-linux
     nftables tini
 )
-# Building: Rust's linker, C parts of dependencies, the wire contract; passt joins local clusters to the machine. The tests encrypt.
+# Build: Rust's linker, C dependencies and protobuf. passt connects local clusters to the host; the tests use WireGuard.
 readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)
 readonly pipe_max_size=4194304
 readonly minimum_rust=1.95
@@ -30,16 +30,16 @@ usage: ${0##*/} [--check] [--runtime]
 
 Prepares this machine (Debian 12, as root) for Dray:
   * installs missing packages: ${running_packages[*]} ${building_packages[*]}
-  * finds a CRIU that really dumps and restores an open TCP connection on this kernel, and puts it at
-    /opt/dray/criu/criu: the system's, or one of a later Debian unpacked there with its libraries
-    (the machine's own package sources stay as they are)
-    Only a version in host/criu-versions.txt is taken, or one that DRAY_ALLOW_CRIU=VERSION names
+  * installs at /opt/dray/criu/criu a CRIU that can dump and restore an open TCP connection on this kernel:
+    either the system's, or one unpacked with its libraries from a newer Debian release
+    (the host's package sources are not changed).
+    The version must be listed in host/criu-versions.txt, or allowed with DRAY_ALLOW_CRIU=VERSION
   * raises fs.pipe-max-size to $pipe_max_size
-  * names kernel facilities that are missing, and what that means
+  * reports missing kernel features and their effects
 
-  --check     only look and report; change nothing
-  --runtime   for a machine that runs Dray and doesn't build it
-Exit status: 0 when Dray can run with all it needs, 1 when a PROBLEM was reported, 2 for wrong usage.
+  --check     only report; change nothing
+  --runtime   skip what is needed only to build Dray
+Exit status: 0 if all requirements are met, 1 if a PROBLEM was reported, 2 for a usage error.
 EOF
 }
 
@@ -66,7 +66,7 @@ ensure_packages() {
     export DEBIAN_FRONTEND=noninteractive
     {
         apt-get -qq update && apt-get -qq --yes --no-install-recommends install "${missing[@]}"
-    } >"$work/packages.log" 2>&1 || { tail -n 5 "$work/packages.log"; problem "could not install ${missing[*]}"; }
+    } >"$work/packages.log" 2>&1 || { tail -n 5 "$work/packages.log"; problem "failed to install ${missing[*]}"; }
 }
 
 check_packages() {
@@ -90,7 +90,7 @@ check_rust() {
     fi
 }
 
-# CRIU's lazy page server wants a pipe of 3.3 MB.
+# CRIU's lazy page server needs a 3.3 MB pipe.
 ensure_pipe_size() {
     local size
     size=$(</proc/sys/fs/pipe-max-size)
@@ -99,7 +99,7 @@ ensure_pipe_size() {
     elif { echo "$pipe_max_size" >/proc/sys/fs/pipe-max-size; } 2>/dev/null; then
         mkdir -p /etc/sysctl.d
         echo "fs.pipe-max-size = $pipe_max_size" >/etc/sysctl.d/60-dray.conf
-        say sysctl "raised fs.pipe-max-size from $size to $pipe_max_size (kept in /etc/sysctl.d/60-dray.conf)"
+        say sysctl "raised fs.pipe-max-size from $size to $pipe_max_size (persisted in /etc/sysctl.d/60-dray.conf)"
     else
         note "fs.pipe-max-size is $size and cannot be raised here: CRIU's lazy pages do not work"
     fi
@@ -121,10 +121,10 @@ check_machine() {
     id=$(. /etc/os-release && echo "${ID-}")
     version=$(. /etc/os-release && echo "${VERSION_ID-}")
     say machine "$id $version, Linux $(uname -r), $(uname -m), $(nproc) CPUs"
-    [[ $id == debian && $version == 12 ]] || note "made for Debian 12; elsewhere the packages may differ"
+    [[ $id == debian && $version == 12 ]] || note "this script targets Debian 12; packages may differ on other systems"
 }
 
-# Runs one step per concern; $mode is "ensure" or "check".
+# Runs all steps. $mode is "ensure" or "check".
 run() {
     check_machine
     "${mode}_packages"

@@ -1,4 +1,4 @@
-# A counter: its log shows that it goes on counting, not from one again, after a migration.
+# A counter. Its log shows that it keeps counting after a migration instead of restarting from 1.
 #   clusterctl apply -f examples/busybox.yaml
 #   clusterctl logs -f counter-0
 apiVersion: dray/v1
@@ -14,7 +14,7 @@ spec:
       - name: counter
         image: busybox:1
         command: ["/bin/sh", "-c"]
-        # PID 1 ignores SIGTERM unless it asks for it.
+        # PID 1 ignores SIGTERM unless it installs a handler.
         args: ["trap 'exit 0' TERM; n=0; while true; do n=$((n + 1)); echo count $n; sleep 1; done"]
         user: "65534:65534"
         resources:

@@ -1,4 +1,4 @@
-# PostgreSQL. Give it work (pgbench is in the image) and drain its node: its clients see a pause, and no error.
+# PostgreSQL. Put it under load (the image includes pgbench) and drain its node: clients see a pause, but no errors.
 #   clusterctl image import target/images/postgres.tar
 #   clusterctl apply -f examples/postgres.yaml
 #   clusterctl exec postgres-0 -- psql -h 127.0.0.1 -U postgres -c 'SELECT version()'
@@ -15,16 +15,16 @@ spec:
     containers:
       - name: postgres
         image: postgres:15
-        # The write-ahead log needs less of the volume, and of what moves with it.
+        # A smaller write-ahead log uses less of the volume, so a migration copies less data.
         args: ["-c", "max_wal_size=128MB", "-c", "min_wal_size=32MB"]
         ports:
           - name: postgres
             port: 5432
             protocol: tcp
-        # Where the image keeps its databases. What is elsewhere ends with the container.
+        # The image's data directory. Files outside it are lost when the container is removed.
         volumes: [{ name: data, mountPath: /data }]
         user: "999:999"
-        # Ready is who answers queries, not who has begun to start.
+        # The task is ready once PostgreSQL accepts queries, not as soon as it starts.
         healthcheck: { exec: { command: [pg_isready, -q, -h, 127.0.0.1] }, interval: 5s }
         resources:
           requests: { cpu: 200m, memory: 128Mi, pids: 64 }
@@ -32,13 +32,13 @@ spec:
     restart:
       mode: always
       backoff: 1s
-    # A fast shutdown: PostgreSQL disconnects its clients and writes everything down.
+    # Fast shutdown: PostgreSQL disconnects its clients and flushes its data to disk.
     stopSignal: SIGINT
     terminationGracePeriod: 30s
   migration:
     mode: auto
-    # How long its clients may wait while it moves under load.
+    # How long clients may have to wait during a migration under load.
     downtimeBudget: 500ms
     timeout: 1m
-    # What still changes too fast then is frozen all the same: a longer pause rather than no move.
+    # If pre-copy has not converged in time, freeze the task anyway: a longer pause instead of an aborted migration.
     onTimeout: force

@@ -1,4 +1,4 @@
-# Redis with its data in memory only: what is there after a migration came with the running process.
+# Redis without persistence: any data present after a migration was migrated in the process's memory.
 #   clusterctl apply -f examples/redis.yaml
 apiVersion: dray/v1
 kind: Workload
@@ -13,7 +13,7 @@ spec:
     containers:
       - name: redis
         image: redis:7
-        # After the image's entrypoint; the file is the image's, the rest overrides it.
+        # Appended to the image's entrypoint. The config file comes with the image, and the flags override it.
         args: ["/etc/redis/redis.conf", "--maxmemory", "200mb"]
         env:
           - name: TZ

@@ -1,4 +1,4 @@
-# nginx beside a program that writes what nginx serves. An init container writes the first page (docs/containers.md).
+# nginx with a sidecar that writes the page it serves. An init container writes the first page (docs/containers.md).
 #   clusterctl apply -f examples/site.yaml
 #   clusterctl logs -f site-0 -c writer
 #   clusterctl migrate site-0

@@ -1,15 +1,15 @@
 #!/bin/bash
-# Builds once, runs every test of the workspace and ends with one line: "N passed, N failed".
-# A table before it shows how long each tier took, and how long it may take on two CPUs. Being over it is no failure.
+# Builds once, runs every test of the workspace, and prints "N passed, N failed" as the last line.
+# A table above that line shows each tier's duration and its time budget on two CPUs. Exceeding a budget is not a failure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 log=$(mktemp "${TMPDIR:-/tmp}/dray-tests.XXXXXX")
 trap 'rm -f "$log"' EXIT
 status=0
-table=$(printf '%-22s %7s %7s' tier minutes allowed)
+table=$(printf '%-22s %7s %7s' tier minutes budget)
 
-# row TIER MINUTES BEGAN: adds a tier, the minutes that it may take, and what it took since it began.
+# row TIER MINUTES START: adds a table row with the tier's time budget and the time elapsed since START.
 row() {
     local took=$((SECONDS - $3)) over=
     if ((took > $2 * 60)); then over=' over'; fi
@@ -32,7 +32,7 @@ else
     counts='/^test result:/ { passed += $4; failed += $6 }'
 fi
 
-# tier NAME MINUTES FILTER ARGUMENTS...: runs tests, chosen by a filter for nextest or by arguments for `cargo test`.
+# tier NAME MINUTES FILTER ARGUMENTS...: runs the tests that FILTER selects in nextest, or ARGUMENTS in `cargo test`.
 tier() {
     local began=$SECONDS
     run "${@:3}" 2>&1 | tee -a "$log" || status=$?
@@ -44,9 +44,9 @@ cargo build --locked --workspace --all-targets
 row building 4 0
 tier 'unit and crate tests' 2 'not (package(dray-sim) or package(dray-e2e))' --workspace --exclude dray-sim --exclude dray-e2e
 tier simulation 1 'package(dray-sim)' -p dray-sim
-# Not `make programs`: its images take minutes to make.
+# Excludes the `make programs` tests, whose images take minutes to build.
 tier 'end to end' 7 'package(dray-e2e)' -p dray-e2e --lib --bins --test e2e
-row 'all together' 14 0
+row total 14 0
 
 printf '\n%s\n' "$table"
 sed 's/\x1b\[[0-9;]*m//g' "$log" | awk "$counts"' END { printf "%d passed, %d failed\n", passed, failed }'

@@ -1,20 +1,20 @@
 # shellcheck shell=bash
-# Fetches Debian packages without touching the machine's package sources, lists or cache: everything lives in one
-# directory with an apt configuration of its own. Sourced by setup-host.sh and examples/images/build.sh.
+# Downloads Debian packages without touching the host's package sources, lists or cache: all state is in one
+# directory with its own apt configuration. Sourced by setup-host.sh and examples/images/build.sh.
 
 readonly debian_keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
-# The archive this machine takes Debian from, out of its own configuration.
+# Prints the URL of the Debian mirror in the host's apt configuration.
 debian_mirror() {
     apt-get indextargets 'Created-By: Packages' --format '$(ORIGIN) $(CODENAME) $(REPO_URI)' |
         awk '$1 == "Debian" && $2 !~ /-/ && !found { print $3; found = 1 }'
 }
 
-# Writes an apt configuration into $1 for suite $2 that shares nothing with the machine's but how to reach the network.
+# Writes an apt configuration for suite $2 into $1. Only the network settings are copied from the host's.
 write_apt_config() {
     local dir=$1 suite=$2 mirror
     mirror=$(debian_mirror)
-    [[ -n $mirror ]] || { echo "no Debian archive among the machine's package sources" >&2; return 1; }
+    [[ -n $mirror ]] || { echo "no Debian mirror found in the host's apt sources" >&2; return 1; }
     mkdir -p "$dir"/{lists,archives}/partial "$dir/empty"
     : >"$dir/status"
     {
@@ -30,8 +30,8 @@ write_apt_config() {
         "$mirror" "$suite" "$debian_keyring" >"$dir/archive.sources"
 }
 
-# Downloads packages $3... of suite $2, with all they depend on, into $1/archives. Because this apt believes that
-# nothing is installed, the closure is whole, libc included.
+# Downloads packages $3... of suite $2 and their dependencies into $1/archives. The dpkg status file is empty,
+# so apt downloads every dependency, including libc.
 fetch_packages() {
     local dir=$1 suite=$2
     shift 2

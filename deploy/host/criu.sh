@@ -1,13 +1,13 @@
 # shellcheck shell=bash
-# Finds a tested version of CRIU that works on this kernel, or unpacks one from a later Debian. Sourced by setup-host.sh.
+# Finds a tested version of CRIU that works on this kernel, or unpacks one from a newer Debian release. Sourced by setup-host.sh.
 #
-# The result is $criu_prefix/criu: a link to the system's CRIU, or a launcher that starts the unpacked one through
+# The result is $criu_prefix/criu: a symlink to the system's CRIU, or a launcher that runs the unpacked CRIU with
 # its own dynamic linker, because it needs a newer libc than Debian 12 has.
 
 readonly criu_prefix=${DRAY_CRIU_PREFIX:-/opt/dray/criu}
 readonly criu_suites=(trixie sid)
 
-# Prints why the CRIU at $1 does not work here, on one line; fails exactly then.
+# Tests the CRIU at $1. If it does not work on this host, prints the reason on one line and fails.
 probe_criu() {
     local reason
     check_criu_version "$(criu_version "$1")" || return
@@ -19,7 +19,7 @@ probe_criu() {
 
 criu_version() { "$1" --version 2>/dev/null | awk '/^Version/ { print $2 }'; }
 
-# Prints why CRIU version $1 must not be used, and fails, unless it is tested or DRAY_ALLOW_CRIU names it.
+# Fails and prints the reason unless CRIU version $1 is tested or listed in DRAY_ALLOW_CRIU.
 check_criu_version() {
     local tested name
     tested=$(grep -v '^#' "$here/host/criu-versions.txt" | xargs)
@@ -30,10 +30,10 @@ check_criu_version() {
     return 1
 }
 
-# The system's own CRIU, if there is one outside of our prefix.
+# Prints the path of the system's CRIU, if one is installed outside $criu_prefix.
 system_criu() { PATH=/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin type -P criu; }
 
-# Unpacks CRIU of suite $1 with every library it needs into $2.
+# Unpacks CRIU and its libraries from suite $1 into $2.
 unpack_criu() {
     local suite=$1 root=$2 deb
     fetch_packages "$work/apt-$suite" "$suite" criu || return
@@ -42,13 +42,13 @@ unpack_criu() {
     done
 }
 
-# The launcher is relocatable, replaces itself (no process in between), and keeps inherited descriptors, which
-# `criu swrk FD` needs. --library-path, unlike LD_LIBRARY_PATH, is not inherited by programs that CRIU starts.
+# The launcher is relocatable, execs CRIU (no intermediate process), and keeps inherited file descriptors, which
+# `criu swrk FD` needs. Unlike LD_LIBRARY_PATH, --library-path is not inherited by CRIU's child processes.
 write_launcher() {
     local dir=$1 linker libraries
     linker=$(cd "$dir" && find root/ -path '*/ld-linux*.so.*' \( -type f -o -type l \) | sort | head -n 1)
     libraries=$(cd "$dir" && dirname "$(find root/ -name libc.so.6 | head -n 1)")
-    [[ -n $linker && -x $dir/root/usr/sbin/criu ]] || { echo "the packages hold no CRIU or no dynamic linker"; return 1; }
+    [[ -n $linker && -x $dir/root/usr/sbin/criu ]] || { echo "CRIU or the dynamic linker is missing from the packages"; return 1; }
     cat >"$dir/criu" <<EOF
 #!/bin/sh
 # Written by Dray's setup-host.sh: starts this directory's CRIU with its own libraries.
@@ -58,7 +58,7 @@ EOF
     chmod 755 "$dir/criu"
 }
 
-# Puts a finished directory in place of the prefix; an old one goes away only afterwards.
+# Moves directory $1 to $criu_prefix. A previous installation is deleted only afterwards.
 install_criu() {
     local new=$1
     chmod 755 "$new"
@@ -69,13 +69,13 @@ install_criu() {
 
 try_system_criu() {
     local criu reason
-    criu=$(system_criu) || { say criu "the system has none installed"; return 1; }
+    criu=$(system_criu) || { say criu "not installed on the system"; return 1; }
     if reason=$(probe_criu "$criu"); then
         mkdir "$work/system" && ln -s "$criu" "$work/system/criu"
         install_criu "$work/system"
-        say criu "the system's $(criu_version "$criu") works: linked from $criu_prefix/criu"
+        say criu "system version $(criu_version "$criu") works: linked from $criu_prefix/criu"
     else
-        say criu "the system's $(criu_version "$criu") does not work here: $reason"
+        say criu "system version $(criu_version "$criu") does not work here: $reason"
         return 1
     fi
 }
@@ -85,14 +85,14 @@ try_suite_criu() {
     mkdir -p "$dir/root"
     if reason=$(unpack_criu "$suite" "$dir/root" 2>&1 && write_launcher "$dir" && probe_criu "$dir/criu"); then
         install_criu "$dir"
-        say criu "Debian $suite's $(criu_version "$criu_prefix/criu") works: unpacked into $criu_prefix"
+        say criu "version $(criu_version "$criu_prefix/criu") from Debian $suite works: unpacked into $criu_prefix"
     else
-        say criu "Debian $suite's does not work here: $reason"
+        say criu "the version from Debian $suite does not work here: $reason"
         return 1
     fi
 }
 
-# Makes $criu_prefix/criu work, trying the nearest source first.
+# Ensures that $criu_prefix/criu works. Tries the existing installation, the system's CRIU, then each Debian suite.
 ensure_criu() {
     local suite reason
     if [[ -x $criu_prefix/criu ]]; then
@@ -108,7 +108,7 @@ ensure_criu() {
     note "to use an untested version, set DRAY_ALLOW_CRIU=VERSION here, and allow_untested_criu in node-agent.toml"
 }
 
-# Says what ensure_criu would find, changing nothing.
+# Reports whether a working CRIU is installed. Changes nothing.
 check_criu() {
     local criu reason
     for criu in "$criu_prefix/criu" "$(system_criu || true)"; do

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Names the kernel facilities Dray uses that are missing here, and what each absence means. Sourced by
-# setup-host.sh. Changes nothing: every test happens in namespaces that end with it.
+# Reports missing kernel features that Dray uses, and the effect of each. Sourced by setup-host.sh.
+# Changes nothing: every probe runs in temporary namespaces.
 
 in_namespaces() { unshare --net --mount bash -euc "$1" >/dev/null 2>&1; }
 kernel_probe() { perl "$here/host/probe-kernel.pl" "$@" 2>/dev/null; }
@@ -27,21 +27,21 @@ cgroup_layout() {
     fi
 }
 
-# feature | what its absence means
+# feature | effect if it is missing
 readonly required_features='
-user_namespaces|containers cannot start: each gets a private range of user ids
-overlayfs|containers cannot start: their root is an overlay over shared layers
-idmapped_mounts|containers cannot start: layers are stored with plain ids and mapped at mount (Linux 5.12 or newer)
+user_namespaces|containers cannot start: each gets a private UID range
+overlayfs|containers cannot start: their root filesystem is an overlay of shared layers
+idmapped_mounts|containers cannot start: layers are stored with unmapped IDs and mapped at mount time (Linux 5.12 or newer)
 veth|containers get no network
 bridge|containers get no network
 vxlan|containers on different nodes cannot reach each other
 seccomp|containers run without a system call filter'
 readonly optional_features='
-time_namespaces|a migrated process sees the monotonic clock of the target jump
-userfaultfd|no asynchronous write protection (Linux 6.7 or newer): memory cannot be pre-copied that way
-pagemap_scan|no PAGEMAP_SCAN (Linux 6.7 or newer): memory cannot be pre-copied that way'
+time_namespaces|the monotonic clock jumps when a process is migrated
+userfaultfd|no asynchronous write protection (Linux 6.7 or newer): pre-copy cannot use it
+pagemap_scan|no PAGEMAP_SCAN (Linux 6.7 or newer): pre-copy cannot use it'
 
-# Calls report ($1) with every absent feature of table $2; counts the present ones in $present.
+# Calls function $1 for each missing feature in table $2, and counts the available features in $present.
 test_features() {
     local report=$1 feature meaning
     while IFS='|' read -r feature meaning; do
@@ -66,11 +66,11 @@ check_kernel() {
 check_limits() {
     local hard
     hard=$(ulimit -H -n)
-    [[ $hard == unlimited || $hard -ge 20000 ]] || note "open files are limited to $hard: a busy node needs 20000 or more"
+    [[ $hard == unlimited || $hard -ge 20000 ]] || note "the hard limit on open files is $hard: a busy node needs 20000 or more"
     setpriv --dump 2>/dev/null | grep -q '^Capability bounding set:.*sys_resource' ||
-        note "no CAP_SYS_RESOURCE: limits of containers stay within this machine's own; they need a user namespace to be dumped"
+        note "no CAP_SYS_RESOURCE: container ulimits cannot exceed the host's, and dumping a container requires a user namespace"
     ! grep -qs '^[^#]' /etc/subuid /etc/subgid ||
-        note "users in /etc/subuid or /etc/subgid may have ids of containers: remove their lines, or set first_id (docs/install.md)"
+        note "ranges in /etc/subuid or /etc/subgid may overlap container IDs: remove them, or set first_id (docs/install.md)"
     [[ $(stat -f -c %T /run) == tmpfs ]] ||
-        note "/run is not a tmpfs: CRIU cannot cache its kernel probing; 'clusterctl local' gives each node a tmpfs of its own"
+        note "/run is not a tmpfs: CRIU cannot cache its kernel feature checks; 'clusterctl local' gives each node its own tmpfs"
 }

@@ -1,10 +1,10 @@
 #!/bin/bash
-# Does this CRIU work on this kernel? Dumps a process that holds an open TCP connection, restores it, and sends
-# one more line through the same connection. Exit status 0 and silence mean yes; otherwise stderr says why not.
+# Tests whether a CRIU binary works on this kernel: dumps a process with an open TCP connection, restores it, and sends
+# another line over the connection. On success, prints nothing and exits with 0. On failure, prints the reason to stderr.
 #
 # usage: probe-criu.sh CRIU
 #
-# Everything happens in namespaces of its own (network, processes, mounts, IPC) and ends with them.
+# The test runs in temporary network, PID, mount and IPC namespaces.
 set -euo pipefail
 
 readonly port=4711
@@ -15,7 +15,7 @@ fail() {
     exit 1
 }
 
-# A descriptor leaked by whoever started us would be dumped too, and its file is in none of our mounts.
+# Closes inherited file descriptors. CRIU would dump them too, and their files are on mounts outside this namespace.
 close_inherited() {
     local link fd
     for link in /proc/self/fd/*; do
@@ -37,7 +37,7 @@ connect() {
         { exec 3<>"/dev/tcp/127.0.0.1/$port"; } 2>/dev/null && return
         sleep 0.02
     done
-    fail "no connection to the probe's server"
+    fail "failed to connect to the probe's server"
 }
 
 await_end() {
@@ -53,20 +53,20 @@ await_end() {
 probe() {
     local criu=$1 images=/run/images server
     close_inherited
-    # A tmpfs of our own: CRIU caches its kernel probing in /run, and must not leave that on the machine.
+    # CRIU caches its kernel feature checks in /run. A private tmpfs keeps that cache off the host.
     mount -t tmpfs tmpfs /run
     mkdir "$images"
     busybox ip link set lo up
     setsid busybox nc -l -p "$port" -e busybox cat </dev/null >/dev/null 2>&1 &
     server=$!
     connect
-    echoed before || fail "the probe's server does not answer"
+    echoed before || fail "the probe's server does not respond"
 
     local common=(--images-dir "$images" --tcp-established --network-lock skip)
     "$criu" dump --tree "$server" "${common[@]}" --log-file dump.log >&2 ||
         fail "dump of an open TCP connection failed" "$images/dump.log"
     await_end "$server" || fail "the dumped process still exists"
-    # PID 1 would otherwise hand its end of the connection to CRIU.
+    # Close fd 3, so that CRIU does not inherit the client end of the connection.
     "$criu" restore --restore-detached "${common[@]}" --log-file restore.log 3>&- >&2 ||
         fail "restore of an open TCP connection failed" "$images/restore.log"
     echoed after || fail "the connection is dead after the restore"

@@ -1,13 +1,13 @@
 #!/usr/bin/perl
-# Asks the kernel for facilities that no command of Debian 12 can ask for; perl-base is on every Debian.
+# Probes kernel features that no Debian 12 command can test. Written in Perl because every Debian system has perl-base.
 #
 # usage: probe-kernel.pl idmapped-mounts [DIRECTORY] | userfaultfd-wp-async | pagemap-scan
 #
-# Exit status 0: there. Changes nothing: descriptors and the detached mount end with the process.
+# Exits with 0 if the feature is available. Changes nothing: file descriptors and the detached mount are released on exit.
 use strict;
 use warnings;
 
-# Numbers: asm-generic/unistd.h is common to all architectures from 424 on; userfaultfd is older.
+# Syscall numbers from 424 on are the same on all architectures (asm-generic/unistd.h); userfaultfd is older.
 my %userfaultfd_number = (x86_64 => 323, aarch64 => 282);
 my ($sys_open_tree, $sys_mount_setattr) = (428, 442);
 
@@ -49,7 +49,7 @@ sub idmap {
     return syscall($sys_mount_setattr, $tree, my $empty = '', 0x1000, $attributes, 32) == 0;
 }
 
-# UFFDIO_API answers with all features; UFFD_FEATURE_WP_ASYNC is bit 15.
+# UFFDIO_API returns all supported features; UFFD_FEATURE_WP_ASYNC is bit 15.
 sub userfaultfd_wp_async {
     chomp(my $machine = `uname -m`);
     my $number = $userfaultfd_number{$machine} or return 0;

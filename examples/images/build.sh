@@ -1,6 +1,6 @@
 #!/bin/bash
-# Makes the example images out of Debian 12's packages: OCI layout tars, no registry, no container tool, no root.
-# The same packages give the same bytes. An image that is there and was made by this script is not made again.
+# Builds the example images from Debian 12 packages as OCI layout tars. Needs no registry, container tool or root.
+# The output is reproducible for the same packages. Images that are up to date are not rebuilt.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -13,10 +13,10 @@ usage() {
     cat <<EOF
 usage: ${0##*/} [--force] [--all | IMAGE...]
 
-Makes OCI layout tars in target/images, each from its recipe. Images: $(recipes | tr '\n' ' ')
+Builds OCI layout tars in target/images, each from its recipe. Images: $(recipes | tr '\n' ' ')
 
-  --all     all of them; without it and without names: ${example_images[*]}
-  --force   rebuild them, with the archive's current packages
+  --all     build all images (default: ${example_images[*]})
+  --force   rebuild the images with the mirror's current packages
 EOF
 }
 
@@ -26,7 +26,7 @@ recipes() { basename -s .sh "$here"/recipes/*.sh; }
 
 # --- packages -------------------------------------------------------------------------------------------------------
 
-# Unpacks packages $@ with their closure into one tree.
+# Unpacks packages $@ and their dependencies into one tree.
 unpack_packages() {
     local deb
     fetch_packages "$work/apt" "$debian" "$@"
@@ -41,8 +41,8 @@ unpack_packages() {
     done
 }
 
-# Copies the libraries that program or library $2 of layer $1 loads; a recipe may name a directory of the program's own
-# in `own_libraries`.
+# Copies the shared libraries that binary or library $2 loads into layer $1. A recipe can set `own_libraries` to an
+# additional library directory.
 install_libraries() {
     local layer=$1 file=$2 libraries linker library
     linker=$(find "$packages/usr/lib" -name 'ld-linux*.so.*' -type f | head -n 1)
@@ -53,12 +53,12 @@ install_libraries() {
         [[ -e $layer/${library#"$packages/"} ]] ||
             install -D -m 755 "$(realpath "$library")" "$layer/${library#"$packages/"}"
     done
-    # Programs name their dynamic linker by an absolute path in /lib64 or /lib.
+    # Binaries refer to their dynamic linker by an absolute path in /lib64 or /lib.
     mkdir -p "$layer/usr/lib64"
     ln -sf "../${libraries#"$packages/usr/"}/${linker##*/}" "$layer/usr/lib64/${linker##*/}"
 }
 
-# Copies programs $2... to layer $1, with exactly the libraries they load.
+# Copies binaries $2... to layer $1, with exactly the libraries they load.
 install_programs() {
     local layer=$1 program
     shift
@@ -68,7 +68,7 @@ install_programs() {
     done
 }
 
-# Copies directories $2... to layer $1, with the libraries that what is in them loads.
+# Copies directories $2... to layer $1, with the libraries that their ELF files load.
 install_trees() {
     local layer=$1 tree file
     shift
@@ -81,7 +81,7 @@ install_trees() {
     done
 }
 
-# Adds user $2 with id 999 to layer $1, whose home is $3.
+# Adds user $2 with UID 999 and home directory $3 to layer $1.
 add_user() {
     local layer=$1 name=$2 home=$3
     mkdir -p "$layer/etc" "$layer$home"
@@ -102,7 +102,7 @@ add_blob() {
 }
 
 # Adds the directory $1 as a layer; paths $2... belong to user 999 instead of root.
-# Names sorted, times zero, owners given: equal content makes an equal layer.
+# Sorted names, zero timestamps and fixed owners make the layer reproducible.
 add_layer() {
     local dir=$1 tar=$work/layer.tar digest path
     local flags=(--format=gnu --sort=name --mtime=@0 --numeric-owner -C "$dir")
@@ -131,7 +131,7 @@ machine() {
     esac
 }
 
-# Finishes the image called $1 with the execution defaults $2 (a JSON object) and moves it to $3.
+# Finishes image $1 with the OCI image config $2 (a JSON object) and moves it to $3.
 finish_image() {
     local name=$1 config=$2 tar=$3 ids history digest annotation
     ids=$(joined "${diff_ids[@]/%/\"}")
@@ -149,9 +149,9 @@ finish_image() {
     mv "$tar.new" "$tar"
 }
 
-# --- what all images share -----------------------------------------------------------------------------------------------------
+# --- base layer -----------------------------------------------------------------------------------------------------
 
-# What every image starts from: the usual directories, root and nobody, and busybox for all commands.
+# Adds the base layer of every image: the standard directories, the users root and nobody, and busybox for all commands.
 base_layer() {
     local layer=$work/base applet
     if [[ ! -d $layer ]]; then
@@ -172,9 +172,9 @@ base_layer() {
     add_layer "$layer"
 }
 
-# --- what to do -----------------------------------------------------------------------------------------------------
+# --- main -----------------------------------------------------------------------------------------------------------
 
-# A made image is as good as the script and the recipe that made it.
+# Prints a hash of the scripts that build image $1. The image is rebuilt when the hash changes.
 recipe() { cat "$here/build.sh" "$here/recipes/$1.sh" "$root/deploy/host/apt.sh" | sha256sum | cut -d ' ' -f 1; }
 
 is_made() { [[ $force == no && -f $out/$1.tar && $(cat "$out/$1.tar.recipe" 2>/dev/null) == "$(recipe "$1")" ]]; }
@@ -188,7 +188,7 @@ make_image() {
     "image_$image" "$work/$image" "$tar"
     recipe "$image" >"$tar.recipe"
     rm -rf "$layout" "${work:?}/$image"
-    echo "$image: made target/images/$image.tar ($(stat -c %s "$tar") bytes, $(sha256sum <"$tar" | cut -c -12))"
+    echo "$image: built target/images/$image.tar ($(stat -c %s "$tar") bytes, $(sha256sum <"$tar" | cut -c -12))"
 }
 
 force=no
@@ -212,7 +212,7 @@ packages=$work/packages
 wanted=() missing=()
 for image in "${images[@]:-${example_images[@]}}"; do
     if is_made "$image"; then
-        echo "$image: target/images/$image.tar is there"
+        echo "$image: target/images/$image.tar is up to date"
         continue
     fi
     . "$here/recipes/$image.sh"

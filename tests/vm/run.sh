@@ -1,10 +1,10 @@
 #!/bin/bash
-# Builds the images and the programs, for the kernel tier its tests, too, and runs the machines: `run.sh [kernel|cluster]`,
-# both if neither is named. Further arguments go to `dray-vm run`.
+# Builds the VM images, the binaries and the kernel tier's tests, then runs the VM tests: `run.sh [kernel|cluster]`.
+# Runs both tiers by default. Further arguments are passed to `dray-vm run`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-# Longer than this a tier may not take, whatever hangs; QEMU ends with the program that started it.
+# Timeout per tier, in case something hangs. QEMU exits with the process that started it.
 readonly limit=100m
 
 tiers=(kernel cluster)
@@ -28,12 +28,12 @@ build_tests() {
 tests/vm/image/build.sh
 for tier in "${tiers[@]}"; do
     if [[ $tier == kernel ]]; then
-        # All of the workspace, as for the other tests: what is built for those is not built again.
+        # Build the whole workspace, as the other tests do, so that their build artifacts are reused.
         cargo build --locked --workspace --all-targets
         build_tests >target/vm/tests.json
         run=(target/debug/dray-vm run kernel --tests target/vm/tests.json)
     else
-        # Three emulated machines are slow enough with optimized programs.
+        # Three emulated machines are slow even with a release build.
         cargo build --locked --release -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-vm
         run=(target/release/dray-vm run cluster)
     fi

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# All commands of busybox, and a page to serve.
+# BusyBox with all its applets, and a web page to serve.
 
 packages_busybox=(busybox-static)
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# MariaDB with its client programs, mariadb-slap among them. The databases are made at the first start.
+# MariaDB with its clients, including mariadb-slap. The databases are initialized on first start.
 
 packages_mariadb=(mariadb-server-core mariadb-client-core mariadb-client)
 
@@ -19,7 +19,7 @@ exec mariadbd --no-defaults --datadir=/data/db --socket=/tmp/mysql.sock --init-f
 EOF
     chmod 755 "$layer/usr/bin/start-mariadb"
     add_user "$layer" mysql /data
-    # Statements end with their line.
+    # An init file has one statement per line.
     printf "CREATE USER IF NOT EXISTS root@'%%';\nGRANT ALL ON *.* TO root@'%%';\n" >"$layer/etc/init.sql"
     add_layer "$layer" data
     finish_image mariadb:10 '{"Entrypoint":["/usr/bin/start-mariadb"],"User":"999:999","Env":["PATH=/usr/sbin:/usr/bin:/sbin:/bin"],"WorkingDir":"/data","ExposedPorts":{"3306/tcp":{}}}' "$2"

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# nginx with two workers, and wrk to load it and others.
+# nginx with two workers, and the load generator wrk.
 
 packages_nginx=(nginx wrk)
 

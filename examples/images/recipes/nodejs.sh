@@ -6,7 +6,7 @@ packages_nodejs=(nodejs node-ws)
 image_nodejs() {
     local layer=$1
     install_programs "$layer" usr/bin/node
-    # Parts of Node.js itself are there as well.
+    # This directory also contains parts of Node.js itself.
     install_trees "$layer" usr/share/nodejs
     add_user "$layer" node /srv
     add_layer "$layer" srv

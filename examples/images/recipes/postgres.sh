@@ -1,12 +1,12 @@
 # shellcheck shell=bash
-# PostgreSQL with psql and pgbench. The databases are made at the first start.
+# PostgreSQL with psql and pgbench. The databases are initialized on first start.
 
 packages_postgres=(postgresql-15 tzdata)
 
 image_postgres() {
     local layer=$1
     install_trees "$layer" usr/lib/postgresql/15/bin usr/lib/postgresql/15/lib usr/share/postgresql/15
-    # Compiling queries would bring all of LLVM.
+    # Remove JIT support, which would pull in all of LLVM.
     rm -rf "$layer"/usr/lib/postgresql/15/lib/{bitcode,llvmjit*} "$layer"/usr/lib/*/lib{LLVM,z3}*
     mkdir -p "$layer"/usr/{bin,share/zoneinfo}
     cp -a "$packages/usr/share/zoneinfo/UTC" "$packages/usr/share/zoneinfo/Etc" "$layer/usr/share/zoneinfo/"

@@ -8,8 +8,8 @@ image_redis() {
     install_programs "$layer" usr/bin/redis-server usr/bin/redis-cli usr/bin/redis-benchmark
     mkdir -p "$layer/etc/redis"
     add_user "$layer" redis /data
-    # In a cluster's own network, without a password: this is an example. Nothing is saved, so that what survives a
-    # migration is what was in memory.
+    # No password, because this is an example on the cluster network. Persistence is off, so data that survives a
+    # migration was migrated in memory.
     printf '%s\n' 'bind 0.0.0.0' 'protected-mode no' 'port 6379' 'dir /data' 'save ""' 'appendonly no' \
         >"$layer/etc/redis/redis.conf"
     add_layer "$layer" data

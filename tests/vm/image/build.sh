@@ -1,10 +1,10 @@
 #!/bin/bash
-# Builds what the machines of `make test-vm` boot from, in target/vm. Idempotent: what is there is left alone.
+# Builds the VM images for `make test-vm` in target/vm. Idempotent: existing outputs are kept.
 #
 #   tools/            QEMU and debootstrap of Debian 12, unpacked; nothing is installed on this machine
-#   base.img          a Debian 12 root file system with the kernels' modules, made without a loop device
-#   kernel-KIND/      vmlinuz and initrd of each kernel: "stable" is Debian 12's own, "backports" a later one
-#   qemu, qemu-img    start the unpacked QEMU, and what makes its disks
+#   base.img          a Debian 12 root file system with the kernels' modules, built without a loop device
+#   kernel-KIND/      vmlinuz and initrd of each kernel: "stable" is Debian 12's own, "backports" a newer one
+#   qemu, qemu-img    launchers for the unpacked QEMU and its disk image tool
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
@@ -14,7 +14,7 @@ readonly release=bookworm
 readonly guest_packages=(
     systemd systemd-sysv udev dbus kmod qemu-guest-agent
     iproute2 iputils-ping nftables wireguard-tools busybox-static procps
-    ca-certificates debian-archive-keyring xz-utils zstd # setup-host.sh asks for them, and there is no network
+    ca-certificates debian-archive-keyring xz-utils zstd # required by setup-host.sh; the VMs cannot download them
 )
 
 . "$root/deploy/host/apt.sh"
@@ -31,7 +31,7 @@ unpack_all() {
     done
 }
 
-# QEMU with all its libraries: Debian's packages for one release cannot be mixed with another's on this machine.
+# Unpacks QEMU with all its libraries, because packages of one Debian release cannot be mixed with another's on the host.
 make_tools() {
     local tools=$out/tools
     [[ -x $out/qemu && -x $out/qemu-img ]] && return
@@ -43,7 +43,7 @@ make_tools() {
     make_starter qemu qemu-system-x86_64 -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios"
 }
 
-# Writes $1, which starts the unpacked program $2 with arguments $3...
+# Writes launcher $1, which runs the unpacked binary $2 with arguments $3...
 make_starter() {
     local tools=$out/tools file=$out/$1 program=$2
     local libraries=$tools/lib/x86_64-linux-gnu:$tools/usr/lib/x86_64-linux-gnu
@@ -58,8 +58,8 @@ SCRIPT
     chmod 755 "$file"
 }
 
-# A minimal Debian with systemd and QEMU's guest agent, through which the tests run commands; kept as a file,
-# because it takes a minute and rarely changes.
+# Creates a minimal Debian with systemd and the QEMU guest agent, through which the tests run commands. Cached as a
+# tar file, because it takes a minute to build and rarely changes.
 make_root() {
     local dir=$1 packages archive
     packages=$(IFS=,; echo "${guest_packages[*]}")
@@ -90,7 +90,7 @@ configure_root() {
     echo machine >"$dir/etc/hostname"
     : >"$dir/etc/machine-id"
     printf '[Journal]\nStorage=persistent\nForwardToConsole=no\n' >"$dir/etc/systemd/journald.conf"
-    # Nothing here needs a login, a clock from the network or a timer's chores.
+    # The VMs need no login, NTP or periodic maintenance jobs.
     for unit in getty@tty1.service serial-getty@ttyS0.service systemd-timesyncd.service systemd-logind.service \
         systemd-pstore.service systemd-update-utmp.service apt-daily.timer \
         apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer e2scrub_reap.service; do
@@ -115,7 +115,7 @@ make_image() {
 mkdir -p "$out"
 work=$(mktemp -d "$out/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-# When these scripts say something else, their results are rebuilt.
+# Rebuild the outputs when these scripts change.
 recipe=$(cat "$here"/*.sh "$here/init" | sha256sum | cut -c -16)
 if [[ $(cat "$out/recipe" 2>/dev/null) != "$recipe" ]]; then
     rm -rf "$out"/{base.img,kernel-stable,kernel-backports,qemu,qemu-img}

@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# Debian's kernels for the machines. Sourced by build.sh.
+# Prepares Debian kernels for the VMs. Sourced by build.sh.
 
-# What must be loaded before the root file system can be.
+# Modules needed to mount the root file system.
 readonly boot_modules=(virtio_pci virtio_blk ext4)
-# Drivers of hardware that QEMU does not have, half of the size.
+# Drivers for hardware that QEMU does not have. They make up half of the size.
 readonly unused_drivers=(gpu media net/wireless net/ethernet infiniband scsi staging isdn usb iio hwmon)
 
 # Puts the kernel of suite $2 into kernel-$1 and its modules below the root directory $3.
@@ -24,7 +24,7 @@ make_kernel() {
     echo "$version" >"$out/kernel-$kind/version"
 }
 
-# Downloads the kernel that the suite's metapackage names, alone: nothing is to be configured.
+# Downloads the kernel package that the suite's metapackage depends on, without dependencies: it is only unpacked.
 fetch_kernel() {
     local apt=$1 package
     (
@@ -35,7 +35,7 @@ fetch_kernel() {
     ) >"$apt/apt.log" 2>&1 || { tail -n 2 "$apt/apt.log" >&2; return 1; }
 }
 
-# A small initrd: busybox, the modules for the root disk in the order of their dependencies, and our init.
+# Builds a small initrd: busybox, the root disk's modules in dependency order, and the init script.
 make_initrd() {
     local dir=$1 version=$2 file=$3 tree=$work/initrd-$2 module path
     mkdir -p "$tree"/{bin,dev,proc,sys,root,modules}

@@ -1,4 +1,4 @@
-"""Two threads append 160 KiB at a time to files of a volume, with fdatasync. A file of 80 MB is read back, and deleted if it is right."""
+"""Two threads append 160 KiB at a time to files on a volume, with fdatasync. At 80 MB, each file is verified and deleted."""
 import itertools, os, struct, threading, time
 
 

@@ -1,6 +1,6 @@
-"""Programs that are hard to move. The arguments name the functions to run.
+"""Processes that are hard to migrate. The arguments name the functions to run.
 
-Each function takes hold of something, and then yields. If it goes on after that, it checks what it holds once in each round.
+Each function acquires a resource. A generator function then yields, and may check the resource on each iteration of the main loop.
 """
 import ctypes, fcntl, itertools, mmap, os, resource, select, shutil, signal, socket, sqlite3, sys, threading, time
 
@@ -26,7 +26,7 @@ def connection(host="127.0.0.1"):
 
 
 def stream(host, pause):
-    """Numbered blocks go over loopback. If the reader pauses, the sender always has unsent data."""
+    """Sends numbered blocks over loopback. If the reader pauses, the sender always has unsent data."""
     sender, receiver = connection(host)
     numbered = lambda: (number.to_bytes(8, "big") + BLOCK for number in itertools.count())
     child(lambda: any(sender.sendall(block) or time.sleep(pause) for block in numbered()))
@@ -48,7 +48,7 @@ def loopback():
 
 
 def locks():
-    """A daemon has inherited a lock from a parent that has ended. Another lock is on a mapped file of the writable layer."""
+    """A daemon has inherited a lock from a parent that has exited. Another lock is on a mapped file of the writable layer."""
     inherited, mapped = open("/tmp/inherited", "w"), open("/tmp/mapped", "w+")
     os.waitpid(child(lambda: fcntl.flock(inherited, fcntl.LOCK_EX)), 0)
     mapped.truncate(4096)
@@ -70,7 +70,7 @@ def closed_peers():
 
 
 def spawns():
-    """Three processes are nearly always in vfork(2): each child opens a FIFO before it becomes its program."""
+    """Three processes are nearly always in vfork(2): each child opens a FIFO before it calls exec."""
     def spawn(fifo):
         while True:
             pid = os.posix_spawn("/bin/true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, fifo, os.O_RDONLY, 0)])
@@ -92,7 +92,7 @@ def spawns():
 
 
 def silent_client(seconds=7):
-    """The client connects when /tmp/connect appears, and speaks when /tmp/speak appears."""
+    """The client connects when /tmp/connect appears, and sends data when /tmp/speak appears."""
     server = socket.create_server(("127.0.0.1", 7070))
     server.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, seconds)
     child(lambda: (peer := server.accept()[0]).send(peer.recv(1)) and time.sleep(9999))
@@ -165,7 +165,7 @@ def signals():
 
 
 def no_files(limit=0):
-    # The limit also bounds the descriptors that a user has on their way in sockets, and the tasks of other tests have the same root.
+    # The limit also caps a user's in-flight SCM_RIGHTS descriptors, and other tests' tasks share the root UID, so switch users.
     child(lambda: os.setuid(4711) or os.closerange(3, 99) or resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit)) or signal.pause())
 
 
@@ -208,7 +208,7 @@ def urgent_byte():
 
 
 def unused_fifo():
-    """A FIFO that has never had a writer is not at its end."""
+    """A FIFO that has never had a writer does not report EOF."""
     os.mkfifo("/tmp/fifo")
     reader = os.open("/tmp/fifo", os.O_NONBLOCK)
     while True:
@@ -217,7 +217,7 @@ def unused_fifo():
 
 
 def hard_links():
-    """Two processes run one program by different names, as with Docker's image of busybox."""
+    """Two processes run one binary through different hard links, as in Docker's busybox image."""
     shutil.copy(sys.executable, "/tmp/one"), os.link("/tmp/one", "/tmp/two")
     for name in "/tmp/one", "/tmp/two":
         os.posix_spawn(name, [sys.executable, "-Sc", "import signal; signal.pause()"], {})
@@ -260,7 +260,7 @@ def replaced_link():
 
 
 def jailed_listener():
-    """Only a process with another root has the socket, which was renamed. So it is with HAProxy."""
+    """Only a chrooted process holds the listening socket, whose file was renamed, as in HAProxy."""
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("/tmp/draft"), listener.listen(), os.rename("/tmp/draft", "/tmp/admin")
         child(lambda: os.chroot("/usr") or any(listener.accept()[0].close() for _ in itertools.count()))
@@ -284,7 +284,7 @@ def pending_stop():
 
 
 def forged_vdso():
-    """A symbol of the vDSO points out of it."""
+    """Makes a vDSO symbol point outside the vDSO."""
     libc.getauxval.restype = ctypes.c_void_p
     vdso = libc.getauxval(33)
     offset = ctypes.cast(ctypes.CDLL("linux-vdso.so.1")["__vdso_getcpu"], ctypes.c_void_p).value - vdso

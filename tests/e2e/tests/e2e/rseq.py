@@ -1,7 +1,7 @@
-"""Tries to run its own code while a move makes calls in it. The seccomp filter is off then.
+"""Tries to run its own code during a migration's syscall injection, while the seccomp filter is suspended.
 
-All addresses below one page are a critical section (rseq(2)), and the program stays in that page. So only foreign code can be
-interrupted in the section. The kernel then jumps to the program's handler, which ends the process.
+An rseq(2) critical section covers all addresses below one page, and the process stays in that page, so only injected code can be
+interrupted inside the section. The kernel then jumps to the abort handler, which exits the process.
 """
 import ctypes, os, struct, sys
 
@@ -14,7 +14,7 @@ HANDLER, SECTION, AREA = PAGE + 64, PAGE + 128, PAGE + 256
 
 call(MMAP, PAGE, 4096, 7, 0x32, -1, 0)
 for address, content in [
-    (PAGE, bytes.fromhex("488937 b822000000 0f05 ebf4")),  # for ever: *rdi = rsi; pause()
+    (PAGE, bytes.fromhex("488937 b822000000 0f05 ebf4")),  # forever: *rdi = rsi; pause()
     (HANDLER, bytes.fromhex("bf63000000 b8e7000000 0f05")),  # exit_group(99)
     (SECTION, struct.pack("4Q", 0, 1, PAGE - 1, HANDLER)),
 ]:

@@ -1,4 +1,4 @@
-"""Four processes write to one SQLite database in WAL mode. Each checks the database, and that it has all its own commits."""
+"""Four processes write to one SQLite database in WAL mode. Each checks integrity and that none of its commits are lost."""
 import itertools, os, sqlite3, time
 
 

@@ -1,6 +1,6 @@
-"""Has something of every row of the comparison, and prints what it sees of that, ten times a second.
+"""Holds state for every row of the post-restore comparison table, and prints that state ten times a second.
 
-The odd numbers are those that verified.rs looks for in CRIU's images.
+The unusual constants are the values that verification.rs searches for in CRIU's images.
 """
 import ctypes, fcntl, mmap, os, pty, resource, select, signal, struct, termios, threading, time
 from socket import *
@@ -24,7 +24,7 @@ def shared_port():
 
 
 def stranger():
-    """Process 2: another user, who is a client of process 1 and a server, too."""
+    """Process 2: runs as another user, and is both a client of process 1 and a server."""
     os.setpgid(0, 0), libc.personality(8)
     os.setgid(USER), os.setuid(USER)
     libc.prctl(15, b"stranger"), libc.prctl(38, 1, 0, 0, 0)

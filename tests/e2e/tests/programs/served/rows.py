@@ -1,5 +1,5 @@
-"""Four processes write to one SQLite database, whose journal's mode is the argument. Before each row they look whether their last one is still there.
-Whoever connects to port 8080 ends that, and is told what became of the database."""
+"""Four processes write to one SQLite database in the journal mode argv[1]. Before each insert, each checks that its last row exists.
+A connection to port 8080 stops the writers and receives the result of a database check."""
 import hashlib
 import os
 import signal

@@ -1,4 +1,4 @@
-"""200 threads pass a token around a ring, each counting; others serve a connection each."""
+"""200 threads pass a token around a ring and count the hops. Additional threads each serve one HTTP connection."""
 import queue
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,4 +1,4 @@
-"""Writes so many MB a second, each to the disk at once. Says every second what it managed, and how many ms the slowest MB took."""
+"""Writes argv[1] MB per second with O_DSYNC. Every second, prints the achieved rate and the slowest 1 MB write in ms."""
 import os, sys, time
 
 rate = int(sys.argv[1])
