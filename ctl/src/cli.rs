@@ -5,6 +5,7 @@ mod help;
 #[cfg(test)]
 mod reference;
 
+use crate::error::UsageError;
 use crate::client::Client;
 use crate::cmd::context;
 use crate::cmd::{
@@ -45,9 +46,9 @@ Examples:
   # Explain the placement of a task
   clusterctl why redis-0
 
-Without --server or --socket, clusterctl connects to the local cluster in $DRAY_LOCAL_DIR (default
-/var/lib/dray/local), and falls back to the scheduler service on this machine
-(/run/dray-scheduler/api.sock).
+Without --server or --socket, clusterctl uses the current context (see `clusterctl context`). The
+default context is the local cluster in $DRAY_LOCAL_DIR (/var/lib/dray/local), or else the scheduler
+service on this machine (/run/dray-scheduler/api.sock).
 
 Exit codes: 0 success, 1 failure, 2 usage error.";
 
@@ -177,6 +178,10 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
         Command::Context(_) | Command::Completion(_) | Command::Convert(_) | Command::Explain(_) => {
             cli.connection
         }
+        Command::Local(_) if cli.connection.context.is_some() => {
+            return Err(UsageError("`local` manages the cluster on this machine, and takes no --context".into()).into());
+        }
+        Command::Local(_) => cli.connection,
         _ => crate::context::resolve(cli.connection)?,
     };
     match cli.command {
@@ -292,7 +297,7 @@ mod tests {
         "port-forward task/shop-0 80 --address 0.0.0.0",
         "proxy",
         "rollout restart web --no-wait",
-        "get pods -o jsonpath={.items[*].metadata.name}",
+        "get pods -o jsonpath={.items[*].name}",
         "context create prod --server a:1 --cert-dir d",
         "proxy --port 9050",
         "exec redis-0 -- ls -l",

@@ -101,6 +101,7 @@ impl Connection {
 
     fn local_dir_in(&self, variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
         let local = local_dir(variable);
+        let variable = |name| variable(name).filter(|_| self.context.is_none());
         let by_variable = || variable("DRAY_SOCKET").map(PathBuf::from);
         let meant = match &self.socket {
             Some(socket) => socket.starts_with(&local),
@@ -130,10 +131,12 @@ impl Connection {
         if !self.server.is_empty() {
             return self.with_certificates(self.server.clone(), &local, host);
         }
-        if let Some(socket) = (host.variable)("DRAY_SOCKET") {
+        // `--context default` has no address, but still overrides the environment.
+        let variable = |name| (host.variable)(name).filter(|_| self.context.is_none());
+        if let Some(socket) = variable("DRAY_SOCKET") {
             return Ok(Endpoints::Sockets(vec![socket.into()]));
         }
-        if let Some(servers) = (host.variable)("DRAY_SERVER") {
+        if let Some(servers) = variable("DRAY_SERVER") {
             let servers = servers.split(',').map(|server| server.trim().to_owned()).collect();
             return self.with_certificates(servers, &local, host);
         }
@@ -145,7 +148,7 @@ impl Connection {
         Ok(Endpoints::Sockets(sockets))
     }
 
-    /// Resolves each certificate file for `servers` from its flag, then the context directory, then the local
+    /// Resolves each certificate file for `servers` from its flag, then the certificate directory, then the local
     /// cluster's admin directory.
     fn with_certificates(
         &self,
@@ -241,6 +244,8 @@ mod tests {
         for (flags, variables, there, expected) in table {
             assert_eq!(decide(flags, &variables, &there), expected);
         }
+        let default = Connection { context: Some("default".into()), ..Default::default() };
+        assert!(decide(&default, &[("DRAY_SERVER", "prod:1"), at], &local).contains("/l/scheduler-2"));
         let only_context = Connection { server: Vec::new(), ..context };
         assert!(decide(&only_context, &[at], &local).contains("require --server"));
         assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);

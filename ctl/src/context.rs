@@ -55,7 +55,8 @@ fn resolve_with(
     }
     let config = load()?;
     let context = config.get(named.as_deref().unwrap_or(config.current()))?;
-    let cert_dir = flags.cert_dir.clone().or(context.cert_dir.filter(|_| flags.socket.is_none()));
+    let is_overridden = flags.socket.is_some() || (flags.context.is_none() && is_set("DRAY_CERT_DIR"));
+    let cert_dir = flags.cert_dir.clone().or(context.cert_dir.filter(|_| !is_overridden));
     let flags = Connection { cert_dir, ..flags };
     Ok(if has_address {
         flags

@@ -137,6 +137,12 @@ impl WaitGoal {
         }
     }
 
+    /// Like [`WaitGoal::for_workload`], but ignores the runs of a cron workload, which `apply` hasn't started.
+    pub(crate) fn after_apply(workload: &Workload) -> WaitGoal {
+        let is_cron = workload.spec.as_ref().is_some_and(|spec| spec.kind() == WorkloadKind::Cron);
+        WaitGoal { revision: if is_cron { 0 } else { workload.revision }, ..WaitGoal::for_workload(workload) }
+    }
+
     /// Waits for all replicas at the latest revision to become ready, without requiring them to stay ready.
     pub(crate) fn ready_once(workload: &Workload) -> WaitGoal {
         WaitGoal { must_stay_ready: false, ..WaitGoal::for_workload(workload) }
@@ -240,6 +246,9 @@ impl WaitGoal {
                 format_failure(failed)
             ));
         }
+        if workload.revision == revision && is_paused(workload) {
+            return Some(format!("workload/{name}: the rollout is paused; run `clusterctl rollout resume {name}` to continue"));
+        }
         (workload.revision > revision).then(|| {
             let newer = workload.revision;
             format!(
@@ -267,10 +276,10 @@ impl WaitGoal {
     }
 
     /// Returns the reason if a new workload is crash-looping, can't start, or has missed its progress
-    /// deadline. Rolling updates are judged by the scheduler instead.
+    /// deadline. The scheduler judges rolling updates instead, unless they are paused.
     fn startup_failure(&self, seen: &ObservedState, waited: Duration) -> Option<String> {
         let workload = seen.workloads.get(&self.workload)?;
-        if is_job(workload) || workload.rollout.is_some() || self.is_met(seen) {
+        if is_job(workload) || (workload.rollout.is_some() && !is_paused(workload)) || self.is_met(seen) {
             return None;
         }
         let is_crash_looping = |task: &&Task| {
@@ -326,7 +335,6 @@ impl WaitGoal {
         }
         let update = match seen.workloads.get(name).and_then(|workload| workload.rollout) {
             _ if self.revision == 0 => "",
-            Some(rollout) if rollout.paused => "; the rollout is paused",
             Some(_) if ready == wanted as usize => "; waiting for the last task to stay ready for `minReady`",
             Some(_) | None => "",
         };
@@ -334,6 +342,10 @@ impl WaitGoal {
         let ready_as = if self.is_rolling_out(seen) { "updated" } else { "ready" };
         format!("workload/{name}: {ready} of {wanted} {ready_as}{update}{}", why.unwrap_or_default())
     }
+}
+
+fn is_paused(workload: &Workload) -> bool {
+    workload.rollout.is_some_and(|rollout| rollout.paused)
 }
 
 /// Formats a revision's failed task, the failure reason and the task's last log lines.
@@ -430,14 +442,25 @@ pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Pri
     let mut watch = Watch::open(client, ObjectKind::Task, "").await?;
     let mut waiting = Spinner::new(out);
     let (mut seen, gone) = (false, || anyhow::anyhow!("task/{id} was deleted"));
+    let (started, mut latest, mut first_failure) = (Instant::now(), Task::default(), None::<Instant>);
     let node = loop {
-        match watch.next().await? {
+        let failing = first_failure.map(|since| since.elapsed()).unwrap_or_default();
+        if let Some(why) = restore_failure(&latest, started.elapsed(), failing) {
+            anyhow::bail!(why);
+        }
+        // Cancel-safe: the watch keeps what it has already received.
+        let Ok(event) = tokio::time::timeout(POLL_INTERVAL, watch.next()).await else { continue };
+        match event? {
             WatchEvent::Updated(Object::Task(task)) if task.id == id => {
                 seen = true;
                 match restore_progress(&task) {
                     Some(text) => waiting.set_message(out, text),
                     None => break task.node,
                 }
+                if task.phase() == TaskPhase::Failed {
+                    first_failure.get_or_insert_with(Instant::now);
+                }
+                latest = task;
             }
             WatchEvent::Removed(object) if object.name() == id => return Err(gone()),
             WatchEvent::Synced if !seen => return Err(gone()),
@@ -448,6 +471,17 @@ pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Pri
     drop(waiting);
     out.note(format_args!("task/{id} is running on {node}"));
     Ok(())
+}
+
+/// Returns the reason to stop waiting for a restore. `failing` is the time since the first failed attempt.
+fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<String> {
+    let is_stuck = match task.phase() {
+        TaskPhase::Exited => task.restore.is_empty(),
+        TaskPhase::Failed => failing >= START_TIMEOUT,
+        TaskPhase::Pending => waited >= UpdatePolicy::default().progress_deadline,
+        _ => false,
+    };
+    restore_progress(task).filter(|_| is_stuck)
 }
 
 /// Returns a progress message for a task that is being restored, or `None` once it is running.
@@ -674,5 +708,37 @@ mod tests {
             BTreeMap::from([task("redis-0", 1, TaskPhase::Running), task("redis-1", 1, TaskPhase::Pending)]);
         let expected = "workload/redis: 1 of 2 ready; redis-1 is Pending: insufficient capacity";
         assert_eq!(wanted.progress(&ObservedState { tasks, ..ObservedState::default() }), expected);
+    }
+
+    #[test]
+    fn paused_rollout_ends_the_wait() {
+        let rollout = Some(dray_proto::v1::Rollout { paused: true, ..Default::default() });
+        let paused = Workload { rollout, ..workload(2, "") };
+        assert!(WaitGoal::after_apply(&paused).rollout_failure(&paused).unwrap().contains("rollout resume"));
+        assert_eq!(WaitGoal::replica_count(&paused).rollout_failure(&paused), None);
+    }
+
+    #[test]
+    fn apply_ignores_the_runs_of_a_cron_workload() {
+        let spec = Some(dray_proto::v1::WorkloadSpec { kind: WorkloadKind::Cron.into(), ..Default::default() });
+        let cron = Workload { spec, runs: vec![JobRun { number: 2, ..Default::default() }], ..workload(2, "") };
+        assert!(WaitGoal::after_apply(&cron).run(&cron).is_none());
+        assert!(WaitGoal::for_workload(&cron).run(&cron).is_some());
+    }
+
+    #[test]
+    fn restore_that_keeps_failing_ends_the_wait() {
+        let restoring = |phase| Task { restore: "before".into(), ..task("redis-0", 1, phase).1 };
+        let (short, long) = (Duration::ZERO, Duration::from_secs(3600));
+        for (task, time, ends) in [
+            (restoring(TaskPhase::Failed), short, false),
+            (restoring(TaskPhase::Failed), long, true),
+            (restoring(TaskPhase::Pending), long, true),
+            (restoring(TaskPhase::Preparing), long, false),
+            (restoring(TaskPhase::Exited), long, false),
+            (task("redis-0", 1, TaskPhase::Exited).1, short, true),
+        ] {
+            assert_eq!(restore_failure(&task, time, time).is_some(), ends, "{task:?}");
+        }
     }
 }

@@ -25,7 +25,7 @@ fn add_candidates(arg: Arg) -> Arg {
     let value_name =
         arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
     let list: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
-        "CONTEXT" => Box::new(|| ClientConfig::load().unwrap_or_default().contexts.into_keys().collect()),
+        "CONTEXT" => Box::new(|| ClientConfig::load().unwrap_or_default().contexts.into_keys().chain([context::DEFAULT.into()]).collect()),
         "TASK|NODE" => {
             Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
         }

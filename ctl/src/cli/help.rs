@@ -16,9 +16,12 @@ pub(super) const TOPICS: [(&str, &str); 7] = [
 ];
 
 /// Commands of kubectl and docker (separated by spaces), and what to run instead.
-const EQUIVALENTS: [(&str, &str); 14] = [
+const EQUIVALENTS: &[(&str, &str)] = &[
     ("ps", "clusterctl get tasks"),
-    ("create replace up compose stack", "clusterctl apply -f FILE"),
+    ("replace up compose stack", "clusterctl apply -f FILE"),
+    ("create", "clusterctl apply -f FILE` or `clusterctl secret create"),
+    ("ls list", "clusterctl get KIND"),
+    ("system", "clusterctl image prune` or `clusterctl cluster status"),
     ("down", "clusterctl delete -f FILE"),
     ("patch set autoscale expose annotate update", "clusterctl edit WORKLOAD"),
     ("stop start kill", "clusterctl scale WORKLOAD --replicas N"),
@@ -29,7 +32,7 @@ const EQUIVALENTS: [(&str, &str); 14] = [
     ("cluster-info info", "clusterctl cluster status"),
     ("api-resources", "clusterctl get --help"),
     ("use-context set-context", "clusterctl context use NAME"),
-    ("get-contexts current-context", "clusterctl context list"),
+    ("get-contexts current-context current view", "clusterctl context list"),
     ("move", "clusterctl migrate TASK"),
 ];
 
@@ -50,18 +53,31 @@ pub(super) fn command() -> Command {
     ))
 }
 
-/// Adds the equivalent to the error for a command of kubectl or docker.
+/// Flags of kubectl and docker (separated by spaces), and what to do instead.
+const FLAG_HINTS: &[(&str, &str)] = &[
+    ("-n --namespace -A --all-namespaces", "Dray has no namespaces; select by labels with `-l`. For logs, use `--tail`"),
+    ("--ignore-daemonsets --delete-emptydir-data", "leave it out: daemons stay on the node, and all data migrates"),
+    ("--show-labels", "use `-o wide`"),
+    ("--grace-period", "set `terminationGracePeriod` in the manifest"),
+    ("--kubeconfig", "set DRAY_CONFIG; see `clusterctl context --help`"),
+    ("-p --publish", "use `ports: [{ port: 80, publish: 8080 }]` in a manifest, or `clusterctl port-forward`"),
+];
+
+/// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or docker.
 pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
-    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
-        return error;
+    let lookup = |table: &[(&str, &'static str)], context| {
+        let typed = error.get(context)?.to_string();
+        table.iter().find(|(names, _)| names.split(' ').any(|name| name == typed)).map(|(_, hint)| *hint)
     };
-    let equivalent = EQUIVALENTS.iter().find(|(names, _)| names.split(' ').any(|name| name == typed));
-    if let Some((_, equivalent)) = equivalent.filter(|_| error.kind() == ErrorKind::InvalidSubcommand) {
+    let hint = match error.kind() {
+        ErrorKind::InvalidSubcommand => lookup(EQUIVALENTS, ContextKind::InvalidSubcommand).map(|line| format!("use `{line}`")),
+        ErrorKind::UnknownArgument => lookup(FLAG_HINTS, ContextKind::InvalidArg).map(String::from),
+        _ => None,
+    };
+    if let Some(hint) = hint {
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(
-            ContextKind::Suggested,
-            ContextValue::StyledStrs(vec![format!("use `{equivalent}`").into()]),
-        );
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
     }
     error
 }
@@ -82,7 +98,7 @@ mod tests {
 
     #[test]
     fn foreign_commands_name_their_equivalent() {
-        for (line, expected) in [("ps -a", "get tasks"), ("config use-context prod", "context use")] {
+        for (line, expected) in [("ps -a", "get tasks"), ("get pods -A", "no namespaces"), ("config use-context prod", "context use")] {
             let error =
                 command().try_get_matches_from(["dray"].into_iter().chain(line.split(' '))).unwrap_err();
             assert!(with_hint(error).to_string().contains(expected), "{line}");

@@ -132,7 +132,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
     if args.wait.is_enabled() && !args.dry_run {
         let workloads = responses.iter().filter_map(|response| response.workload.as_ref());
-        let wanted = workloads.map(WaitGoal::for_workload).collect();
+        let wanted = workloads.map(WaitGoal::after_apply).collect();
         wait_until_ready(&client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)

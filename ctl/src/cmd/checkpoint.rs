@@ -43,8 +43,8 @@ Examples:
   # Restore a task to a checkpoint
   clusterctl checkpoint restore redis-0-57
 
-  # Restore a task and wait until it is running
-  clusterctl checkpoint restore redis-0-57
+  # Restore a task without waiting for it
+  clusterctl checkpoint restore redis-0-57 --no-wait
 
   # Start a new workload from a checkpoint
   clusterctl checkpoint restore redis-0-57 --as redis-copy

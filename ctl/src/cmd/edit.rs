@@ -72,7 +72,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     if args.wait.is_enabled()
         && let Object::Workload(workload) = object::get(&client, ObjectKind::Workload, name).await?
     {
-        wait_until_ready(&client, vec![WaitGoal::last_applied(&workload)], out).await?;
+        // The editor's Ctrl-C handler is still installed.
+        let wait = wait_until_ready(&client, vec![WaitGoal::after_apply(&workload)], out);
+        return Ok(unless_interrupted(wait).await?.map_or(ExitCode::from(super::EXIT_INTERRUPTED), |()| code));
     }
     Ok(code)
 }

@@ -34,6 +34,9 @@ Examples:
   # Print a single task as JSON
   clusterctl get task/redis-0 -o json
 
+  # Print the node of each task
+  clusterctl get tasks -o jsonpath='{range .items[*]}{.name} {.node}{\"\\n\"}{end}'
+
   # Watch migrations
   clusterctl get migrations -w
 
@@ -48,7 +51,7 @@ If the schedulers have no quorum, `get` prints the last known state and exits wi
 Object kinds and their short names: ";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = format!("{EXAMPLES}{}.", known_kinds()))]
+#[command(after_help = format!("{EXAMPLES}{}. `all`, and kubectl's `pods`, `deployments`, `configmaps` and `pvc` work too.", known_kinds()))]
 pub(crate) struct Args {
     /// Object kind and optional names, as `tasks`, `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND [NAME]")]

@@ -3,6 +3,7 @@
 mod ports;
 mod status;
 
+use crate::connection::Connection;
 use crate::output::progress::Spinner;
 use crate::output::text::count;
 use crate::output::{Format, Printer};
@@ -52,7 +53,7 @@ Examples:
 
 Each scheduler and node runs in its own network namespace; the host's network configuration is not
 modified. Tasks can reach whatever the host can, and published ports are also available on
-localhost. clusterctl connects to the local cluster by default. If you use --dir, set DRAY_LOCAL_DIR
+localhost. The context `default` connects to the local cluster. If you use --dir, set DRAY_LOCAL_DIR
 to the same directory.";
 const DOWN_EXAMPLES: &str = "\
 Examples:
@@ -256,6 +257,9 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
     let (schedulers, nodes) = (count(schedulers, "scheduler"), count(nodes, "node"));
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
+    if crate::context::resolve(Connection::default()).is_ok_and(|next| next.local_dir().is_none()) {
+        out.warning("clusterctl is set to use another cluster; run `clusterctl context use default`, and unset DRAY_SERVER");
+    }
     Ok(())
 }
 

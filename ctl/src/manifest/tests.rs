@@ -229,7 +229,7 @@ spec:
         "`port`",
         "`volumes:",
         "`http`",
-        "`interval: 10s`",
+        "`interval`",
     ] {
         assert!(problems.contains(advice), "no {advice} in\n{problems}");
     }
@@ -269,7 +269,7 @@ fn multi_document_file_keeps_order_and_line_numbers() {
     let documents = load_text(&text).unwrap();
     assert_eq!(names(&documents), ["redis", "web"]);
     let problem = load_text(&text.replace("name: web", "name: We_b")).unwrap_err();
-    assert!(problem.starts_with("a.yaml:22:3: metadata.name: \"We_b\""), "{problem}");
+    assert!(problem.starts_with("a.yaml:22:3: metadata.name: invalid name \"We_b\""), "{problem}");
     let problem = load_text(&format!("{GOOD}---\n{}", second.replace("replicas", "replica"))).unwrap_err();
     assert!(problem.starts_with("a.yaml:21:3: spec.replica: unknown field"), "{problem}");
 }

@@ -12,21 +12,27 @@ const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
 ];
 
 /// Kubernetes' kinds that are no aliases, because `delete service web` must not delete a workload.
-const KUBERNETES_HINTS: [(&str, &str); 3] = [
+const KUBERNETES_HINTS: [(&str, &str); 4] = [
     ("service services svc endpoints ep", "every workload has a service IP; see `get workloads -o wide`"),
     (
         "job jobs cronjob cronjobs cj daemonset daemonsets ds replicaset replicasets rs",
         "these are types of workloads; see `get workloads`",
     ),
+    ("ingress ingresses ing", "publish a port with `publish`, or run a proxy as a workload"),
     ("namespace namespaces ns", "group workloads by labels, and select them with `-l`"),
 ];
+
+fn kubernetes_hint(word: &str) -> Option<&'static str> {
+    let has_word = |names: &str| names.split(' ').any(|name| name.eq_ignore_ascii_case(word));
+    KUBERNETES_HINTS.iter().find(|(names, _)| has_word(names)).map(|(_, advice)| *advice)
+}
 
 impl std::str::FromStr for ObjectKind {
     type Err = UsageError;
     fn from_str(text: &str) -> Result<ObjectKind, UsageError> {
         let lower = text.to_ascii_lowercase();
         let is_in = |names: &str| names.split(' ').any(|name| name == lower);
-        if let Some((_, advice)) = KUBERNETES_HINTS.iter().find(|(names, _)| is_in(names)) {
+        if let Some(advice) = kubernetes_hint(text) {
             return Err(UsageError(format!("Dray has no {text:?}: {advice}")));
         }
         let alias = KUBERNETES_ALIASES.iter().find(|(names, _)| is_in(names)).map(|(_, kind)| *kind);
@@ -77,7 +83,9 @@ impl ObjectSelection {
             word.parse::<ObjectKind>()
                 .is_ok_and(|parsed| args.len() > 1 || parsed.facts().names[..2].contains(&word.as_str()))
         };
-        let has_kind = args.first().is_some_and(|first| first.contains('/') || is_kind(first));
+        // `service web` is two workloads only if it is written as `workload service web`.
+        let is_foreign_kind = |word| args.len() > 1 && kubernetes_hint(word).is_some();
+        let has_kind = args.first().is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
         if has_kind {
             ObjectSelection::parse_named(args)
         } else {
@@ -174,5 +182,14 @@ mod tests {
         assert_eq!(bare_name(ObjectKind::Task, "task/redis-0").unwrap(), "redis-0");
         assert_eq!(bare_name(ObjectKind::Task, "redis-0").unwrap(), "redis-0");
         assert!(bare_name(ObjectKind::Task, "node/node-1").is_err());
+    }
+
+    #[test]
+    fn kubernetes_service_is_not_taken_for_a_workload_name() {
+        let parse = |line: &str| {
+            let words: Vec<_> = line.split(' ').map(String::from).collect();
+            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words).map(|found| found.names.len()).ok()
+        };
+        assert_eq!(["service web", "service", "workload service web"].map(parse), [None, Some(1), Some(2)]);
     }
 }

@@ -58,6 +58,7 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
 
 fn workload() -> wire::Workload {
     let manifest = serde_json::json!({
+        "kind": "service",
         "replicas": 1,
         "template": { "containers": [{
             "name": "main",

@@ -212,6 +212,6 @@ fn unsupported_format_error_names_both_versions() {
     let (path, old) = (dir.path().join("old"), b"DRAYCKPT\x01\0\0\0sections");
     std::fs::write(&path, old).unwrap();
     let refused = format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
-    assert!(refused.contains("has format 1, and this agent supports only format 3"), "{refused}");
+    assert!(refused.contains("has format 1, and this agent supports only format 4"), "{refused}");
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }

@@ -18,7 +18,7 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     let file = data_dir.join("format");
     let found = match fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            if !data_dir.join("state").exists() {
+            if !data_dir.join("ledger").exists() {
                 return record(data_dir, &file)
                     .with_context(|| format!("failed to write {}", file.display()));
             }
@@ -50,7 +50,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("data");
         ensure_supported(&dir).unwrap();
-        fs::create_dir(dir.join("state")).unwrap();
+        fs::create_dir(dir.join("ledger")).unwrap();
         ensure_supported(&dir).unwrap();
     }
 
@@ -59,7 +59,7 @@ mod tests {
         for (recorded, named) in [(None, "format 1,"), (Some("9\n"), "format 9,")] {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join("format");
-            fs::create_dir(dir.path().join("state")).unwrap();
+            fs::create_dir(dir.path().join("ledger")).unwrap();
             recorded.inspect(|text| fs::write(&file, text).unwrap());
             let refused = ensure_supported(dir.path()).unwrap_err().to_string();
             assert!(

@@ -53,7 +53,7 @@ impl Balancer for Api {
         let wire::RebalanceRequest { max_migrations, request_id, validate_only } = request.into_inner();
         if !(1..=MIGRATIONS_MAX).contains(&max_migrations) {
             return Err(ValidationError::field(
-                "movesMax",
+                "maxMigrations",
                 format!("must be between 1 and {MIGRATIONS_MAX}"),
             )
             .into());

@@ -83,7 +83,7 @@ async fn preflight_combines_scheduler_and_source_findings() {
     let blocked = wire::CreateMigrationRequest { target: "node-1".into(), ..request() };
     let answer = client.preflight(blocked).await.unwrap().into_inner();
     assert_eq!(answer.findings[0].severity(), wire::preflight_finding::Severity::Blocker);
-    assert_eq!(answer.findings[0].message, "task redis-0 is on node-1 already");
+    assert_eq!(answer.findings[0].message, "task redis-0 is already on node-1");
     let unknown = wire::CreateMigrationRequest { task: "redis-9".into(), ..request() };
     assert_eq!(client.preflight(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
     let list = client.list(wire::ListRequest::default()).await.unwrap().into_inner();

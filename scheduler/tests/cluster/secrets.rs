@@ -51,7 +51,7 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
     lab.kill(3);
     let disk = text_below(&lab.data_dir(3));
     assert!(
-        disk.contains("PutSecret") && disk.contains("\"former\""),
+        disk.contains("PutSecret") && disk.contains("\"previous\""),
         "the search should cover both the log and a snapshot"
     );
     for form in ["hunter2", "aHVudGVy", "104,117,110,116"] {

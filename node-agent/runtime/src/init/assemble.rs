@@ -139,12 +139,15 @@ fn create_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<Strin
 
 fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError> {
     let write = || {
-        let place = open_or_create(root, &file.path, SymlinkPolicy::Followed, MountPointKind::File)?;
+        // An executable is run from this very path, so the image must not redirect it.
+        let is_executable = matches!(file.content, SeedContent::Executable(_));
+        let symlinks = if is_executable { SymlinkPolicy::Refused } else { SymlinkPolicy::Followed };
+        let place = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
         // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
         let is_own =
             [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&place)?.f_type);
         if !is_own || FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode) != FileType::RegularFile {
-            return Ok(());
+            return if is_executable { Err(io::Error::other("not a regular file")) } else { Ok(()) };
         }
         // Reopen through the descriptor that was resolved inside the root. The host's /proc is still mounted.
         let path = format!("/proc/self/fd/{}", place.as_raw_fd());
