@@ -5,7 +5,6 @@ mod help;
 #[cfg(test)]
 mod reference;
 
-use crate::error::UsageError;
 use crate::client::Client;
 use crate::cmd::context;
 use crate::cmd::{
@@ -15,6 +14,7 @@ use crate::cmd::{
     wait, why,
 };
 use crate::connection::Connection;
+use crate::error::UsageError;
 use crate::output::Printer;
 use clap::{FromArgMatches, Parser, Subcommand};
 use dray_model::secret::SecretKind::{Config, Secret};
@@ -171,7 +171,7 @@ pub(crate) enum Command {
     Version(version::Args),
 }
 
-/// Runs a command.
+/// Runs the `clusterctl` subcommand given on the command line.
 pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let connection = &match cli.command {
         // These work without a cluster, and must work with a broken configuration file.
@@ -179,7 +179,10 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
             cli.connection
         }
         Command::Local(_) if cli.connection.context.is_some() => {
-            return Err(UsageError("`local` manages the cluster on this machine, and takes no --context".into()).into());
+            return Err(UsageError(
+                "`local` manages the cluster on this machine, and takes no --context".into(),
+            )
+            .into());
         }
         Command::Local(_) => cli.connection,
         _ => crate::context::resolve(cli.connection)?,

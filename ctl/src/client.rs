@@ -19,7 +19,7 @@ const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size, large enough to list all objects of a large cluster.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 512 << 20;
-/// Delay between retry rounds over all schedulers.
+/// Delay before retrying a request after it has failed on every scheduler.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// An API client for the schedulers of one cluster.
@@ -40,7 +40,7 @@ struct SchedulerChannel {
 /// How long to keep retrying when no scheduler is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// Fail after two rounds, because there may be no scheduler at all.
+    /// Fail after trying every scheduler twice, because there may be no scheduler running at all.
     FailFast,
     /// Retry until the timeout expires. Used when a scheduler responded recently.
     UntilTimeout,
@@ -169,7 +169,7 @@ async fn with_timeout<T>(
 /// Why a request is retried on another scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RetryReason {
-    /// The connection failed.
+    /// The connection to the scheduler failed.
     Unreachable,
     /// The scheduler is temporarily unavailable: it has no leader, or the request timed out.
     Transient,
@@ -178,7 +178,8 @@ enum RetryReason {
 }
 
 impl RetryReason {
-    /// Classifies a status. Returns `None` if it is the cluster's final response and must not be retried.
+    /// Returns why a request that failed with this gRPC status should be retried, or `None` if the status is
+    /// the cluster's final response.
     fn of(status: &Status) -> Option<RetryReason> {
         match status.code() {
             Code::Unavailable if root_cause(status).is_some() => Some(RetryReason::Unreachable),
@@ -206,14 +207,14 @@ impl RetryReason {
     }
 }
 
-/// One retry pass over all schedulers.
+/// The failed attempts of one pass over all schedulers while retrying a request.
 #[derive(Default)]
 struct RetryRound {
     number: u32,
     tried: Vec<FailedAttempt>,
 }
 
-/// A failed attempt on one scheduler.
+/// A failed attempt to send a request to one scheduler.
 struct FailedAttempt {
     scheduler: String,
     reason: RetryReason,
@@ -221,7 +222,7 @@ struct FailedAttempt {
 }
 
 impl RetryRound {
-    /// Whether to stop retrying after this round.
+    /// Whether to stop retrying the request after this pass over all schedulers.
     fn is_last(&self, retry: RetryPolicy) -> bool {
         let temporary = self.tried.iter().any(|tried| tried.reason == RetryReason::Transient);
         retry == RetryPolicy::FailFast && !temporary && self.number > 0

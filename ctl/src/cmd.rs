@@ -49,7 +49,7 @@ use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::{Format, PrintOptions};
 use dray_linux::clock::unix_ms;
 
-/// The exit code after Ctrl-C, as shells have it.
+/// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
 
 /// Generates an idempotency key, so that the schedulers apply a retried write only once.
@@ -67,8 +67,8 @@ fn dry_suffix(dry_run: bool) -> &'static str {
     if dry_run { " (dry run)" } else { "" }
 }
 
-/// Parses workload names from command-line arguments. `done` is the past participle for the error message,
-/// such as "scaled".
+/// Parses workload names from command-line arguments. `verb` is the past participle, such as "scaled", for
+/// the error message if an argument names another kind of object.
 fn workloads(args: &[String], verb: &str) -> anyhow::Result<Vec<String>> {
     let ObjectSelection { kind, names } =
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args)?;

@@ -7,7 +7,7 @@ use dray_proto::tls;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The socket of a scheduler that runs as a system service.
+/// The API socket of a scheduler that runs as a system service.
 const SYSTEM_SOCKET: &str = "/run/dray-scheduler/api.sock";
 
 /// Global flags that select the cluster and the client certificate.
@@ -81,7 +81,8 @@ pub(crate) enum EndpointsError {
 pub(crate) struct HostEnv<'a> {
     /// Reads an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Lists the sockets of the local cluster in a directory, in the order of its schedulers.
+    /// Lists the scheduler API sockets of the local (single-machine) cluster in the given directory, in
+    /// scheduler order.
     pub(crate) sockets: &'a dyn Fn(&Path) -> Vec<PathBuf>,
     /// Whether a file exists.
     pub(crate) exists: &'a dyn Fn(&Path) -> bool,
@@ -93,8 +94,8 @@ impl Connection {
         self.endpoints_in(&HostEnv { variable: &variable, sockets: &sockets, exists: &|path| path.exists() })
     }
 
-    /// Returns the directory of the targeted local cluster, whether or not it is running, or `None` if
-    /// another cluster is targeted.
+    /// Returns the directory of the local (single-machine) cluster that the flags and environment select,
+    /// whether or not it is running, or `None` if they select another cluster.
     pub(crate) fn local_dir(&self) -> Option<PathBuf> {
         self.local_dir_in(&variable)
     }

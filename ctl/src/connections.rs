@@ -1,4 +1,4 @@
-//! Queries the external connections of tasks that are routed through a node.
+//! Queries how many connections between tasks and hosts outside the cluster are routed through a node.
 
 use crate::client::Client;
 use crate::error::CallError;

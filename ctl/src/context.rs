@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
-/// The built-in context: whichever cluster runs on this machine.
+/// Name of the built-in connection context, which selects whichever cluster runs on this machine.
 pub(crate) const DEFAULT: &str = "default";
 
 /// The configuration file of `clusterctl`.
@@ -32,13 +32,14 @@ pub(crate) struct ClusterContext {
     pub(crate) socket: Option<PathBuf>,
 }
 
-/// Completes the connection flags from the context that applies.
+/// Fills in unset connection flags from the selected context (saved connection settings, like a kubeconfig
+/// context).
 pub(crate) fn resolve(flags: Connection) -> Result<Connection> {
     resolve_with(flags, &variable, ClientConfig::load)
 }
 
-/// Flags take precedence over environment variables, and those over the current context. So a script that names its cluster
-/// never reaches the one that its user last worked with.
+/// Resolves connection settings: flags override environment variables, which override the current context. So
+/// a script that specifies a cluster never reaches the one that the user last switched to.
 fn resolve_with(
     flags: Connection,
     variable: &dyn Fn(&str) -> Option<String>,
@@ -66,7 +67,7 @@ fn resolve_with(
 }
 
 impl ClientConfig {
-    /// Reads the file. A missing file is an empty configuration.
+    /// Reads the `clusterctl` configuration file. A missing file is an empty configuration.
     pub(crate) fn load() -> Result<ClientConfig> {
         let Some(path) = path() else { return Ok(ClientConfig::default()) };
         let config = match std::fs::read_to_string(&path) {
@@ -77,7 +78,7 @@ impl ClientConfig {
         config.with_context(|| format!("failed to read {}", path.display()))
     }
 
-    /// Replaces the file atomically.
+    /// Writes the `clusterctl` configuration file atomically.
     pub(crate) fn save(&self) -> Result<()> {
         let path =
             std::path::absolute(path().context("no place for the configuration: set HOME or DRAY_CONFIG")?)?;

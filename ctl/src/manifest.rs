@@ -38,27 +38,29 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub(crate) struct WorkloadDocument {
     pub(crate) manifest: Manifest,
-    /// The stored version that the manifest is based on, if it came from `get -o yaml`.
+    /// The version of the workload in the cluster that the manifest is based on, if it came from
+    /// `get -o yaml`.
     pub(crate) status: ManifestStatus,
     source: Arc<ManifestFile>,
     index: FieldIndex,
 }
 
 impl WorkloadDocument {
-    /// Builds a problem that points at `field`, or at its nearest parent if the document omits the field.
+    /// Builds a manifest error that points at `field`, or at its nearest parent if the document omits the
+    /// field.
     pub(crate) fn problem(&self, field: &str, problem: &str) -> ManifestProblem {
         ManifestProblem::at(&self.source, self.index.position(field), field, problem)
     }
 }
 
-/// All documents passed to one command with `-f`.
+/// All manifests passed to one `clusterctl` command with `-f`.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
-    /// Workloads, in document order.
+    /// Workload manifests, in the order in which they were read.
     pub(crate) workloads: Vec<WorkloadDocument>,
-    /// Secrets and configs.
+    /// Secret and config manifests.
     pub(crate) secrets: Vec<SecretDocument>,
-    /// The Compose project that documents were generated from, if any.
+    /// The Docker Compose project that manifests were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
 }
 
@@ -81,7 +83,7 @@ pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests,
 }
 
 impl Manifests {
-    /// Adds the documents of a file and returns their problems.
+    /// Parses and adds the YAML documents of a manifest file, and returns their errors.
     fn add(&mut self, source: &Arc<ManifestFile>) -> Vec<ManifestProblem> {
         let mut problems = Vec::new();
         for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(vec![problem])]) {

@@ -67,15 +67,16 @@ mod wire {
 /// The result of a gRPC call to a scheduler.
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
-/// An RPC that only some object kinds support.
+/// A pointer to an RPC that only some API object kinds support, such as watch or delete.
 type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = RpcResult<A>>>>;
 
-/// Opens a watch stream for one object kind.
+/// A function that opens a watch stream (change events) for one API object kind.
 pub(crate) type Watch = Call<WatchRequest, Streaming<WatchResponse>>;
 
-/// Static metadata about an object kind, used by the generic commands.
+/// Static metadata about an API object kind (such as workload or node), used by `get`, `describe` and
+/// `delete`.
 pub(crate) struct KindInfo {
-    /// The kind's names: singular, plural and short.
+    /// The object kind's names on the command line: singular, plural and short.
     pub(crate) names: [&'static str; 3],
     /// Table column headers.
     pub(crate) columns: &'static [&'static str],
@@ -90,11 +91,11 @@ pub(crate) struct KindInfo {
     pub(crate) delete: Option<Call<Deletion, String>>,
 }
 
-/// A request to delete an object.
+/// A request to delete an API object, such as a workload or node.
 #[derive(Debug, Clone)]
 pub(crate) struct Deletion {
     pub(crate) name: String,
-    /// Delete a node even if it isn't lost, or tasks are waiting for it.
+    /// Delete a node even if it hasn't been declared lost, or tasks are waiting for it.
     pub(crate) force: bool,
     /// Also delete a workload's volumes.
     pub(crate) volumes: bool,
@@ -104,36 +105,36 @@ pub(crate) struct Deletion {
     pub(crate) validate_only: bool,
 }
 
-/// An object's table row: the default cells and the additional `-o wide` cells. An empty cell is shown as
+/// An API object's table row: the default cells and the additional `-o wide` cells. An empty cell is shown as
 /// `-`.
 pub(crate) type Cells = (Vec<String>, Vec<String>);
 
-/// How relevant an object is for troubleshooting, most relevant first.
+/// How relevant an API object is for troubleshooting, most relevant first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DebugPriority {
-    /// The object has failed or keeps failing.
+    /// The API object has failed or keeps failing.
     Failed,
-    /// The object is in a transitional state.
+    /// The API object is in a transitional state.
     InProgress,
-    /// The object is a running task.
+    /// The API object is a running task.
     Running,
-    /// The object is in its desired state.
+    /// The API object is in its desired state.
     Settled,
 }
 
 /// The kind-specific behavior of an API object: how it is fetched and displayed.
 pub(crate) trait ApiObject {
-    /// Returns the static metadata of this kind.
+    /// Returns the names, table columns and other static metadata of this API object kind.
     fn info() -> KindInfo
     where
         Self: Sized;
 
-    /// Lists the objects of this kind that match the request's selector.
+    /// Lists the API objects of this kind that match the request's label selector.
     async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>>
     where
         Self: Sized;
 
-    /// Fetches an object by name.
+    /// Fetches an API object by name.
     async fn get(channel: Channel, request: GetRequest) -> RpcResult<Self>
     where
         Self: Sized,
@@ -144,7 +145,7 @@ pub(crate) trait ApiObject {
         found.map(Response::new).ok_or_else(missing)
     }
 
-    /// Returns the RPC that opens a watch stream, or `None` if this kind can't be watched.
+    /// Returns the RPC that opens a watch stream, or `None` if this API object kind can't be watched.
     fn watch() -> Option<Watch>
     where
         Self: Sized,
@@ -152,7 +153,7 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// Extracts an object of this kind from a watch event.
+    /// Extracts an API object of this kind from a watch event.
     fn received(_: Received) -> Option<Self>
     where
         Self: Sized,
@@ -166,14 +167,14 @@ pub(crate) trait ApiObject {
     where
         Self: Sized;
 
-    /// The object's name, unique within its kind.
+    /// The API object's name, unique within its kind.
     fn name(&self) -> String;
 
-    /// The object's row in a table.
+    /// The API object's row in the table that `clusterctl get` prints.
     fn cells(&self, now_ms: u64) -> Cells;
 
-    /// Describes what is wrong with the object, if anything. The default table gets an extra column if any
-    /// object has such a message.
+    /// Describes what is wrong with the API object, if anything. The `clusterctl get` table gains an extra
+    /// column if any object has such a message.
     fn remark(&self, _now_ms: u64) -> String {
         String::new()
     }
@@ -181,27 +182,30 @@ pub(crate) trait ApiObject {
     /// Renders the object for `clusterctl describe`.
     fn describe(&self, now_ms: u64) -> anyhow::Result<String>;
 
-    /// Whether the object belongs to the object with this kind and name.
+    /// Whether this API object belongs to the one with the given kind and name, as a task belongs to its
+    /// workload.
     fn is_part_of(&self, _: ObjectKind, _: &str) -> bool {
         false
     }
 
-    /// The object's priority for inclusion in a debug bundle.
+    /// The API object's priority for inclusion in a debug bundle (diagnostics archive).
     fn debug_priority(&self) -> DebugPriority {
         DebugPriority::Settled
     }
 
-    /// Returns the workload spec embedded in the object, whose environment values a debug bundle must redact.
+    /// Returns the workload spec embedded in the API object. A debug bundle must redact its environment
+    /// variable values.
     fn spec(&self) -> Option<&wire::WorkloadSpec> {
         None
     }
 
-    /// Returns the embedded workload spec, for redacting its environment values.
+    /// Returns the workload spec embedded in the API object, for redacting its environment variable values.
     fn spec_mut(&mut self) -> Option<&mut wire::WorkloadSpec> {
         None
     }
 
-    /// Returns the strings outside the spec that may also contain environment values and need redaction.
+    /// Returns the API object's strings outside the workload spec that may also contain environment variable
+    /// values and need redaction.
     fn texts_mut(&mut self) -> Vec<&mut String> {
         Vec::new()
     }
@@ -219,20 +223,20 @@ macro_rules! kinds {
         pub(crate) enum Object { $($kind(wire::$kind)),+ }
 
         impl ObjectKind {
-            /// All kinds, in display order.
+            /// All API object kinds, in display order.
             pub(crate) const ALL: &[ObjectKind] = &[$(ObjectKind::$kind),+];
 
-            /// Returns the static metadata of this kind.
+            /// Returns the names, table columns and other static metadata of this API object kind.
             pub(crate) fn facts(self) -> KindInfo {
                 match self { $(ObjectKind::$kind => <wire::$kind>::info()),+ }
             }
 
-            /// Returns the RPC that opens a watch stream, or `None` if this kind can't be watched.
+            /// Returns the RPC that opens a watch stream, or `None` if this API object kind can't be watched.
             pub(crate) fn watch(self) -> Option<Watch> {
                 match self { $(ObjectKind::$kind => <wire::$kind>::watch()),+ }
             }
 
-            /// Extracts an object of this kind from a watch event.
+            /// Extracts an API object of this kind from a watch event.
             pub(crate) fn received(self, object: Received) -> Option<Object> {
                 match self { $(ObjectKind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
             }
@@ -254,7 +258,7 @@ macro_rules! kinds {
             }
         }
 
-        /// Fetches the object with this kind and name.
+        /// Fetches the API object with this kind and name.
         pub(crate) async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Object, CallError> {
             let request = || GetRequest { name: name.to_owned() };
             match kind {
@@ -292,7 +296,7 @@ macro_rules! kinds {
 
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
 
-/// Lists the objects of a kind that match a label selector.
+/// Lists the API objects of a kind that match a label selector.
 pub(crate) async fn list(
     client: &Client,
     kind: ObjectKind,
@@ -301,8 +305,8 @@ pub(crate) async fn list(
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: false }).await
 }
 
-/// Lists the objects that match a label selector from one scheduler's possibly stale state. Works without a
-/// leader.
+/// Lists the API objects that match a label selector from one scheduler's possibly stale copy of the cluster
+/// state. Works without a Raft leader.
 pub(crate) async fn last_known(
     client: &Client,
     kind: ObjectKind,
@@ -311,7 +315,7 @@ pub(crate) async fn last_known(
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
 }
 
-/// The JSON or YAML envelope of an object: `apiVersion` and `kind`, followed by its fields.
+/// The JSON or YAML envelope of an API object: `apiVersion` and `kind`, followed by its fields.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Document<T> {

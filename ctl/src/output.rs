@@ -76,12 +76,13 @@ impl Printer {
         }
     }
 
-    /// Returns the most recent waiting message, or an empty string if `clusterctl` hasn't waited.
+    /// Returns the latest progress message that says what `clusterctl` is waiting for, or an empty string if
+    /// it hasn't waited.
     pub(crate) fn awaited(&self) -> &str {
         &self.awaited
     }
 
-    /// Whether progress can be redrawn in place.
+    /// Whether stderr is a terminal on which progress can be redrawn in place.
     pub(crate) fn is_live(&self) -> bool {
         self.live
     }
@@ -133,14 +134,14 @@ impl Printer {
         self.labelled(&label, &text.to_string());
     }
 
-    /// Prints a labeled message to stderr, escaping control characters because the text may come from an
-    /// image or another process.
+    /// Prints a labeled message to stderr, escaping control characters because the text may come from a
+    /// container image or another process.
     fn labelled(&mut self, label: &str, text: &str) {
         let text = escape::printable(text, "\n\t");
         self.note(format_args!("{label} {text}"));
     }
 
-    /// Prints a value for other programs to read.
+    /// Prints a value in a machine-readable format: JSON, YAML or a JSONPath template.
     pub(crate) fn data(&mut self, encoding: Encoding, value: &impl Serialize) -> anyhow::Result<()> {
         match encoding {
             Encoding::Json => self.json(value),
@@ -178,13 +179,13 @@ impl Printer {
     }
 }
 
-/// Options for printing objects.
+/// Options for printing API objects.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PrintOptions {
     pub(crate) format: Format,
     /// Whether to print table headers.
     pub(crate) headers: bool,
-    /// The current time, used to compute ages.
+    /// The current time in Unix milliseconds, used to compute the AGE column.
     pub(crate) now_ms: u64,
 }
 

@@ -13,8 +13,8 @@ use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer};
 
 impl Printer {
-    /// Prints objects in the given format. If `single` is set, JSON and YAML print a lone object without the
-    /// list wrapper.
+    /// Prints API objects in the given format. If `single` is set, JSON and YAML print a lone object without
+    /// the `kind: List` wrapper.
     pub(crate) fn objects(
         &mut self,
         objects: &[Object],
@@ -35,7 +35,7 @@ impl Printer {
     }
 }
 
-/// Renders a table of objects of one kind, or an empty string if there are none.
+/// Renders a table of API objects of one kind, or an empty string if there are none.
 pub(crate) fn table(objects: &[Object], style: PrintOptions) -> String {
     let Some(first) = objects.first() else { return String::new() };
     let wide = style.format == Format::Wide;
@@ -56,7 +56,7 @@ pub(crate) fn heading(kind: ObjectKind, wide: bool) -> Vec<&'static str> {
     [facts.columns, more].concat()
 }
 
-/// Returns an object's table cells, with `-` for empty ones.
+/// Returns an API object's table cells, with `-` for empty ones.
 pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
     let (mut cells, more) = object.cells(now_ms);
     if wide {
@@ -66,7 +66,7 @@ pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
     cells
 }
 
-/// Describes an object, followed by a table of its related objects for each kind.
+/// Renders `clusterctl describe` output: an API object, followed by one table per kind of related object.
 pub(crate) fn describe(
     object: &Object,
     parts: &[(ObjectKind, Vec<Object>)],

@@ -1,4 +1,4 @@
-//! Streaming calls that several commands share.
+//! Streaming gRPC calls that several `clusterctl` commands share.
 
 pub(crate) mod container;
 pub(crate) mod forward;

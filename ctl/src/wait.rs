@@ -1,4 +1,5 @@
-//! Waits until all tasks of a workload are ready at the revision that a command created.
+//! Waits until all tasks of a workload are ready at the template revision that a `clusterctl` command
+//! created.
 
 mod min_ready;
 
@@ -40,17 +41,17 @@ impl WaitFlags {
 const CRASH_LOOP_RESTARTS: u32 = 4;
 /// How long a task of a new workload may keep failing to start. The cause may be transient.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time between checks of the time-based conditions.
+/// Maximum time between checks of a wait's deadlines when no watch event arrives.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for which watch events are batched before they are evaluated.
 const BATCH_MIN: Duration = Duration::from_millis(10);
 const BATCH_PER_TASK: Duration = Duration::from_micros(50);
 
-/// The state that a workload must reach for the wait to finish.
+/// The state that a workload must reach before `clusterctl` stops waiting for it.
 #[derive(Debug, Clone)]
 pub(crate) struct WaitGoal {
     workload: String,
-    /// The revision to wait for, or zero for any revision.
+    /// The workload revision to wait for, or zero for any revision.
     revision: u64,
     replicas: u32,
     /// Whether the tasks must also stay ready for a short period.
@@ -69,8 +70,9 @@ struct ObservedState {
 }
 
 impl ObservedState {
-    /// Waits up to [`POLL_INTERVAL`] for a watch event, and applies it together with those that closely follow.
-    /// Evaluation cost grows with the number of tasks, so the batch window does too.
+    /// Waits up to [`POLL_INTERVAL`] for a watch event, and applies it together with those that closely
+    /// follow. Checking readiness after a batch costs more with more tasks, so the batching window grows with
+    /// the task count.
     async fn receive_batch(
         &mut self,
         tasks: &mut Watch<'_>,
@@ -183,8 +185,8 @@ impl WaitGoal {
         started.count() >= self.desired_tasks(seen) as usize
     }
 
-    /// Returns the job run for this revision, if any. A scheduled job starts its runs on its own, so there
-    /// may be none.
+    /// Returns the job run for the awaited workload revision, if any. A cron job starts its runs on its own
+    /// schedule, so there may be none.
     fn run<'a>(&self, workload: &'a Workload) -> Option<&'a JobRun> {
         workload.runs.iter().find(|run| run.number == self.revision)
     }
@@ -197,8 +199,8 @@ impl WaitGoal {
         daemon.map_or(self.replicas, |found| found.wanted)
     }
 
-    /// Whether the rollout of this revision is in progress, or the responding scheduler hasn't seen the
-    /// revision yet.
+    /// Whether the rollout of the awaited workload revision is in progress, or the responding scheduler
+    /// hasn't seen that revision yet.
     fn is_rolling_out(&self, seen: &ObservedState) -> bool {
         let workload = seen.workloads.get(&self.workload).filter(|_| self.revision > 0);
         workload.is_some_and(|workload| workload.rollout.is_some() || workload.revision < self.revision)
@@ -209,7 +211,8 @@ impl WaitGoal {
         mine.filter(|task| task.revision >= self.revision && is_ready(task)).count()
     }
 
-    /// Returns the reason if the goal can no longer be reached.
+    /// Returns the reason if the workload can no longer reach the awaited state, such as a failed job run or
+    /// rollout.
     fn unreachable_reason(&self, seen: &ObservedState) -> Option<String> {
         let workload = seen.workloads.get(&self.workload);
         if let Some(job) = workload.filter(|workload| is_job(workload) && !workload.deleting) {
@@ -223,7 +226,7 @@ impl WaitGoal {
             .or_else(|| self.stopped_task_reason(&seen.tasks))
     }
 
-    /// Returns the reason if the workload will never roll all its tasks to this revision.
+    /// Returns the reason if the workload will never update all its tasks to the awaited revision.
     fn rollout_failure(&self, workload: &Workload) -> Option<String> {
         let (name, revision) = (&self.workload, self.revision);
         if workload.deleting {
@@ -247,7 +250,9 @@ impl WaitGoal {
             ));
         }
         if workload.revision == revision && is_paused(workload) {
-            return Some(format!("workload/{name}: the rollout is paused; run `clusterctl rollout resume {name}` to continue"));
+            return Some(format!(
+                "workload/{name}: the rollout is paused; run `clusterctl rollout resume {name}` to continue"
+            ));
         }
         (workload.revision > revision).then(|| {
             let newer = workload.revision;
@@ -348,7 +353,8 @@ fn is_paused(workload: &Workload) -> bool {
     workload.rollout.is_some_and(|rollout| rollout.paused)
 }
 
-/// Formats a revision's failed task, the failure reason and the task's last log lines.
+/// Formats why a workload revision failed to roll out: the failed task, the reason and the task's last log
+/// lines.
 pub(crate) fn format_failure(revision: &Revision) -> String {
     format!("task/{}: {}{}", revision.failed_task, revision.failure, quote_log_lines(&revision.last_logs))
 }
@@ -720,8 +726,10 @@ mod tests {
 
     #[test]
     fn apply_ignores_the_runs_of_a_cron_workload() {
-        let spec = Some(dray_proto::v1::WorkloadSpec { kind: WorkloadKind::Cron.into(), ..Default::default() });
-        let cron = Workload { spec, runs: vec![JobRun { number: 2, ..Default::default() }], ..workload(2, "") };
+        let spec =
+            Some(dray_proto::v1::WorkloadSpec { kind: WorkloadKind::Cron.into(), ..Default::default() });
+        let cron =
+            Workload { spec, runs: vec![JobRun { number: 2, ..Default::default() }], ..workload(2, "") };
         assert!(WaitGoal::after_apply(&cron).run(&cron).is_none());
         assert!(WaitGoal::for_workload(&cron).run(&cron).is_some());
     }

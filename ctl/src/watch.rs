@@ -1,4 +1,4 @@
-//! Watches objects for changes, reconnecting if the scheduler is lost.
+//! Watches API objects for changes, reconnecting if the connection to the scheduler is lost.
 //!
 //! If the stream breaks, another scheduler resumes it after the last complete log index. If no scheduler
 //! still has the log from that index, all objects are resent, preceded by [`WatchEvent::Restarted`].
@@ -17,17 +17,17 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// An event from a watch stream.
 #[derive(Debug, PartialEq)]
 pub(crate) enum WatchEvent {
-    /// An object was added or modified. Holds its current state.
+    /// A watched API object was added or modified. Holds its current state.
     Updated(Object),
-    /// An object was removed. Holds its last state.
+    /// A watched API object was removed. Holds its last state.
     Removed(Object),
-    /// The initial list of objects is complete.
+    /// The watch has delivered all API objects that existed when it started.
     Synced,
     /// The watch restarted and will resend all objects. Discard any state built from earlier events.
     Restarted,
 }
 
-/// A reconnecting watch on one kind of object.
+/// A watch (stream of change events) on one kind of API object, which reconnects if the stream breaks.
 pub(crate) struct Watch<'a> {
     client: &'a Client,
     kind: ObjectKind,
@@ -36,7 +36,8 @@ pub(crate) struct Watch<'a> {
     /// Restricts the watch to these workloads or their tasks. If empty, all objects of the kind are watched.
     workloads: Vec<String>,
     stream: Option<Streaming<WatchResponse>>,
-    /// Log index of the last completely received change. Zero before the first sync.
+    /// Raft log index of the last completely received change, after which a broken watch resumes. Zero until
+    /// the initial list has arrived.
     after: u64,
     synced: bool,
 }
@@ -76,7 +77,7 @@ impl<'a> Watch<'a> {
         Ok(watch)
     }
 
-    /// Waits for the next change.
+    /// Waits for the next watch event, reconnecting if the stream breaks.
     pub(crate) async fn next(&mut self) -> Result<WatchEvent, CallError> {
         loop {
             let Some(stream) = &mut self.stream else {

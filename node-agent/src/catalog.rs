@@ -1,5 +1,5 @@
 //! This node's copy of the catalog of all workloads in the cluster ([`dray_model::catalog`]). A scheduler
-//! streams updates through `places`.
+//! streams updates through `endpoints`.
 //!
 //! The catalog is also persisted, so a restarted agent can answer DNS queries immediately, even if no
 //! scheduler is running.

@@ -35,11 +35,12 @@ pub(crate) struct Checkpoints {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
     pub(crate) store: Arc<CheckpointStore>,
-    /// Digest of each file in the store.
+    /// Digest of each checkpoint file stored on this node.
     digests: watch::Sender<BTreeMap<CheckpointName, String>>,
-    /// Checkpoints that were imported on this node but are not in its assignment yet.
+    /// Checkpoints that were imported on this node, but that the scheduler has not listed in the node's
+    /// assignment (desired state) yet.
     pub(crate) expected: PendingImports<CheckpointName>,
-    /// Held during a download, so that the same file is never fetched twice concurrently.
+    /// Held while a checkpoint is downloaded, so that the same file is never fetched twice concurrently.
     fetching: Arc<Mutex<()>>,
 }
 
@@ -56,7 +57,7 @@ impl Checkpoints {
         })
     }
 
-    /// Returns the digest of a checkpoint's file, or `None` if the file is not in the store.
+    /// Returns the digest of a checkpoint's file, or `None` if this node does not have the file.
     pub(crate) fn digest(&self, name: &CheckpointName) -> Option<String> {
         self.digests.borrow().get(name).cloned()
     }
@@ -66,7 +67,7 @@ impl Checkpoints {
         self.digests.subscribe()
     }
 
-    /// Runs a blocking store operation on a worker thread.
+    /// Runs a blocking operation on the node's checkpoint files on a worker thread.
     pub(crate) async fn blocking<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,

@@ -18,7 +18,7 @@ impl Stopwatch {
         Stopwatch { side, steps: Vec::new(), lap_start_us: unix_us(), lap_start: Instant::now() }
     }
 
-    /// Records the current step under `name` and starts timing the next one.
+    /// Records the duration of the current migration step under `name` and starts timing the next one.
     pub(crate) fn lap(&mut self, name: &str) {
         let took_us = u64::try_from(self.lap_start.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.steps.push(MigrationStep {

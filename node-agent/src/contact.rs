@@ -10,17 +10,19 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long starting a container waits for an expired lease to be renewed.
+/// How long starting a container waits for the node's expired lease (its right to run containers) to be
+/// renewed.
 const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The agent's last contact with a leader, and the lease derived from that contact.
+/// The agent's last contact with the leading scheduler, and the resulting lease (time-limited right to run
+/// containers).
 #[derive(Debug, Default)]
 pub(crate) struct LeaderContact {
     /// When the last acknowledged heartbeat was sent. Zero if there was none.
     sent_ms: AtomicU64,
     /// When this node last confirmed a control plane outage (no node can reach a leader). Zero if never.
     outage_ms: AtomicU64,
-    /// Lease duration. Zero until known.
+    /// Duration of the node's lease (its right to run containers). Zero until known.
     lease_ms: AtomicU64,
     renewed: Notify,
 }
@@ -33,8 +35,8 @@ impl LeaderContact {
         self.renewed.notify_waiters();
     }
 
-    /// Returns the lease's expiry time. If the lease has expired, waits up to [`LEASE_RENEWAL_TIMEOUT`] for a
-    /// renewal.
+    /// Returns when the node's lease expires, in milliseconds since boot. If it has expired, waits up to
+    /// [`LEASE_RENEWAL_TIMEOUT`] for a renewal.
     pub(crate) async fn lease(&self) -> Option<u64> {
         let renewed = self.renewed.notified();
         if self.remaining().is_zero() {
@@ -54,7 +56,7 @@ impl LeaderContact {
         Duration::from_millis(self.expires_ms().saturating_sub(boot_ms()))
     }
 
-    /// The lease's expiry time. Zero if the node has not had a lease yet.
+    /// When the node's lease expires, in milliseconds since boot. Zero if the node has not had a lease yet.
     pub(crate) fn expires_ms(&self) -> u64 {
         match self.sent_ms.load(Ordering::Relaxed).max(self.outage_ms.load(Ordering::Relaxed)) {
             0 => 0,
@@ -62,7 +64,8 @@ impl LeaderContact {
         }
     }
 
-    /// Extends the lease to run from `outage_ms`, a time at which no node could reach a leader.
+    /// Extends the node's lease during a control plane outage, so that it counts from `outage_ms`, a time at
+    /// which no node could reach a leader.
     pub(crate) fn extend(&self, outage_ms: u64) {
         self.outage_ms.store(outage_ms, Ordering::Relaxed);
     }

@@ -35,12 +35,15 @@ const LOOKUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of address lookups handled per container per [`LOOKUP_CHECK_INTERVAL`]; the container retransmits the rest.
 /// This keeps an address scan from overloading the schedulers or starving other containers.
 const MAX_LOOKUPS_PER_INTERVAL: u32 = 100;
-/// How long a scheduler may take to resolve an address before the agent switches to another scheduler.
+/// How long a scheduler may take to report which node hosts an IP address before the agent switches to
+/// another scheduler.
 const SCHEDULER_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between scans for idle addresses to unsubscribe from.
+/// Interval between scans for remote IP addresses that are no longer in use, whose location updates the agent
+/// then unsubscribes from.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Resolves the kernel's address lookups for the lifetime of the agent.
+/// Tells the kernel which node hosts an overlay IP address whenever it lacks a forwarding entry. Runs for the
+/// lifetime of the agent.
 pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
     let mut assignment = node.watch_assignment();
     // The node's network is set up before its first assignment arrives.
@@ -76,7 +79,7 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
             }
             Some(event_sender) = events.recv() => finder.handle_event(event_sender).await,
             changed = assignment.changed() => {
-                changed.context("node actor has exited")?;
+                changed.context("the agent's main loop (node actor) has exited")?;
                 let assignment = assignment.borrow_and_update().clone();
                 finder.assign(&assignment).await;
             }
@@ -90,16 +93,18 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
     }
 }
 
-/// Resolves addresses to nodes, and holds the lookups that are waiting for a result.
+/// Finds the node that hosts each overlay IP address, and holds the kernel's lookups that are waiting for a
+/// result.
 struct EndpointResolver<'a> {
     network: &'a NodeNetwork,
     map: EndpointMap,
     pending: PendingLookups,
-    /// The subscription to the current scheduler, and when it was established.
+    /// The subscription to endpoint locations on the current scheduler, and when it was established.
     subscription: Option<(SubscriptionHandle, Instant)>,
     /// The workload catalog, whose updates arrive on the same stream as endpoint locations.
     catalog: Catalog,
-    /// The cluster's generation as of the last assignment.
+    /// The cluster's generation as of the node's last assignment. It increases when an operator accepts a
+    /// Raft log that has lost entries.
     cluster_generation: Option<u64>,
 }
 
@@ -150,7 +155,8 @@ impl EndpointResolver<'_> {
         }
     }
 
-    /// Updates the kernel's entries for `addresses` and replies to the lookups that were waiting for them.
+    /// Updates the kernel's overlay forwarding entries for `addresses` and replies to the lookups that were
+    /// waiting for them.
     async fn sync_addresses(&mut self, addresses: BTreeSet<Ipv4Addr>) {
         for address in addresses {
             let questions = self.pending.take(address);
@@ -172,8 +178,8 @@ impl EndpointResolver<'_> {
         questions.iter().for_each(|question| warn(address, self.network.resolve_miss(question)));
     }
 
-    /// Sends pending subscription changes to the scheduler. While disconnected they are dropped, because a
-    /// new connection sends the full set.
+    /// Tells the scheduler which addresses were added to or removed from the location subscription. While
+    /// disconnected these changes are dropped, because a new connection sends the full set.
     async fn flush_subscription(&mut self) {
         let request = self.map.take_changes();
         if let Some((line, _)) = &self.subscription {
@@ -202,16 +208,17 @@ impl EndpointResolver<'_> {
                 self.sync_addresses(left).await;
             }
             Err(error) => tracing::warn!(
-                "failed to read the kernel's tables to find idle addresses: {:#}",
+                "failed to read the kernel's forwarding tables to find idle addresses: {:#}",
                 anyhow!(error)
             ),
         }
     }
 }
 
-/// Logs a failed kernel update. The next lookup of the address retries the update.
+/// Logs a failed update of the kernel's forwarding entry for `address`. The next lookup of the address
+/// retries the update.
 fn warn<E: std::error::Error + Send + Sync + 'static>(address: Ipv4Addr, result: Result<(), E>) {
     if let Err(error) = result {
-        tracing::warn!(%address, "failed to update the kernel's entry for the endpoint: {:#}", anyhow!(error));
+        tracing::warn!(%address, "failed to update the kernel's forwarding entry: {:#}", anyhow!(error));
     }
 }

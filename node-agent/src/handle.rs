@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Capacity of the node actor's mailbox.
+/// Capacity of the message queue of the node actor (the agent's main event loop).
 const MAILBOX_CAPACITY: usize = 256;
 /// Maximum number of warnings queued for the leader. Further warnings are only logged.
 const WARNINGS_MAX: usize = 100;
 
-/// A message to the node actor.
+/// A message to the node actor, the event loop that owns this node's desired and observed state.
 #[derive(Debug)]
 pub(crate) enum NodeMessage {
     /// A session with the leader was established.
@@ -27,32 +27,34 @@ pub(crate) enum NodeMessage {
         place: NodeAddressing,
         lease_ms: u64,
     },
-    /// The leader sent a new assignment for this node.
+    /// The leader sent a new assignment (desired state) for this node.
     Assigned(Box<Assignment>),
     /// The lease of this node's containers was renewed.
     LeaseRenewed,
-    /// A lifecycle event of an instance.
+    /// A lifecycle event of a task instance on this node.
     InstanceEvent(InstanceId, InstanceEvent),
-    /// One container of a multi-container instance started or exited.
+    /// One container of a multi-container task instance started or exited.
     ContainersChanged(InstanceId),
-    /// The previously unresponsive shim of an instance has responded, or is confirmed dead.
+    /// The previously unresponsive shim (container parent process) of a task instance has responded, or is
+    /// confirmed dead.
     ShimResolved(InstanceId),
     /// A source node wants to start a migration's transfer. The reply is `None` if this node is not prepared
     /// for the migration.
     Receive(MigrationId, NodeName, oneshot::Sender<Option<IncomingMigration>>),
 }
 
-/// The node actor's permission to receive a migrating task.
+/// Permission to receive a migrating task, granted by the node actor (the agent's main event loop).
 #[derive(Debug)]
 pub(crate) struct IncomingMigration {
-    /// The instance that the task becomes on this node.
+    /// The ID that the migrating task will have on this node: the task and its new fencing epoch.
     pub(crate) id: InstanceId,
     pub(crate) migration: MigrationAssignment,
     /// Cancelled when the task is no longer wanted on this node.
     pub(crate) cancel: CancellationToken,
 }
 
-/// Handle for reading the assignment and sending messages to the node actor. Cheap to clone.
+/// Handle for reading the node's assignment (desired state) and sending messages to the node actor (the
+/// agent's main event loop). Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
@@ -77,24 +79,24 @@ impl NodeHandle {
         (handle, NodeChannels { assignment, messages })
     }
 
-    /// The latest assignment that the node actor has accepted.
+    /// The latest assignment (this node's desired state) that the agent has accepted.
     pub(crate) fn assignment(&self) -> Arc<Assignment> {
         self.assignment.borrow().clone()
     }
 
-    /// Subscribes to future changes of the assignment.
+    /// Subscribes to future changes of the node's assignment (desired state).
     pub(crate) fn watch_assignment(&self) -> watch::Receiver<Arc<Assignment>> {
         let mut assignment = self.assignment.clone();
         assignment.mark_unchanged();
         assignment
     }
 
-    /// Looks up an instance's task in the assignment. Fails if the task was unassigned, or reassigned with a
-    /// new epoch.
+    /// Looks up a task instance in the node's assignment (desired state). Fails if the task was unassigned,
+    /// or reassigned with a new fencing epoch.
     pub(crate) fn task(&self, id: &InstanceId) -> Result<TaskAssignment> {
         let assignment = self.assignment.borrow();
         let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
-        task.cloned().with_context(|| format!("{id} is no longer assigned"))
+        task.cloned().with_context(|| format!("task {id} is no longer assigned to this node"))
     }
 
     /// Logs a warning and queues it for the leader to record as a node event. `reason` is one CamelCase word.
@@ -111,13 +113,13 @@ impl NodeHandle {
         std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Sends a message to the node actor.
+    /// Sends a message to the node actor (the agent's main event loop).
     pub(crate) async fn send(&self, message: NodeMessage) {
         // Sending can't fail: the node actor runs until the process exits.
         let _ = self.messages.send(message).await;
     }
 
-    /// Sends an instance's lifecycle event to the node actor.
+    /// Sends a task instance's lifecycle event to the node actor (the agent's main event loop).
     pub(crate) async fn send_event(&self, id: &InstanceId, event: InstanceEvent) {
         self.send(NodeMessage::InstanceEvent(id.clone(), event)).await;
     }

@@ -1,5 +1,5 @@
-//! Reconciles the node's image store with its assignment: fetches missing images from other nodes and removes
-//! unused ones. A registry is contacted only when a scheduler requests a pull.
+//! Reconciles the node's container images with its assignment (desired state): fetches missing images from
+//! other nodes and removes unused ones. A registry is contacted only when a scheduler requests a pull.
 
 mod layers;
 mod peers;
@@ -33,17 +33,18 @@ const IMAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct Images {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    /// The images in the store, by reference.
+    /// The container images stored on this node, by reference.
     stored: watch::Sender<BTreeMap<String, ImageReport>>,
-    /// Images that were imported here and aren't assigned yet, by name and digest.
+    /// Container images that were imported on this node and that the scheduler hasn't assigned to it yet, by
+    /// name and digest.
     pub(crate) pending_imports: PendingImports<String>,
-    /// The images that are being fetched from other nodes.
+    /// The container images that are being fetched from other nodes.
     fetches: Arc<Mutex<BTreeMap<Digest, Weak<SharedFetch>>>>,
     /// Wakes [`run_reconciler`] to collect garbage after a pull, because an aborted pull may leave orphaned layers.
     pull_ended: Arc<Notify>,
 }
 
-/// State shared by all callers that wait for the same image to be fetched.
+/// State shared by all callers that wait for the same container image to be fetched.
 #[derive(Debug)]
 struct SharedFetch {
     /// Lets one caller fetch the image while the others wait.
@@ -51,7 +52,7 @@ struct SharedFetch {
     progress: ProgressTracker,
 }
 
-/// Triggers garbage collection of the image store when dropped.
+/// Triggers garbage collection of the container image store when dropped.
 struct GcGuard(Arc<Notify>);
 
 impl Drop for GcGuard {
@@ -73,12 +74,12 @@ impl Images {
         }
     }
 
-    /// Subscribes to changes of the image store's contents.
+    /// Subscribes to changes of the set of container images stored on this node.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<String, ImageReport>> {
         self.stored.subscribe()
     }
 
-    /// Download progress of an image that is being fetched from another node.
+    /// Download progress of a container image that is being fetched from another node.
     pub(crate) fn progress(&self, digest: &Digest) -> ImageProgress {
         let fetching = self.fetches.lock().get(digest).and_then(Weak::upgrade);
         fetching.map(|fetching| fetching.progress.snapshot()).unwrap_or_default()
@@ -99,7 +100,8 @@ impl Images {
     }
 }
 
-/// Fetches and removes images to match the assignment. Runs for the lifetime of the agent.
+/// Fetches and removes container images to match the node's assignment (desired state). Runs for the lifetime
+/// of the agent.
 pub(crate) async fn run_reconciler(images: Images) {
     refresh(&images).await;
     let mut assignment = images.node.watch_assignment();
@@ -144,7 +146,7 @@ pub(crate) async fn run_reconciler(images: Images) {
     }
 }
 
-/// Lists the image store and publishes the result for the leader session to report.
+/// Lists the container images on this node and publishes the list, so that it is reported to the leader.
 pub(crate) async fn refresh(images: &Images) {
     match images.machine.blocking(list).await {
         Ok(kept) => publish(&images.stored, kept),
@@ -190,7 +192,7 @@ pub(crate) async fn layers(
         .await
 }
 
-/// Fetches an image from another node, unless the local store already has it.
+/// Fetches a container image from another node, unless this node already has it.
 async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     let reference: ImageReference = image.reference.parse()?;
     let digest: Digest = image.digest.parse()?;
@@ -222,8 +224,8 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     }
 }
 
-/// Whether the image is in the local store. An image stored only under another name also gets this pinned
-/// reference. Only imports create names without a digest.
+/// Whether this node has the container image. If it is stored only under another name, it is also tagged with
+/// `reference` pinned to `digest`. Only imports create names without a digest.
 async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest) -> Result<bool> {
     let (pinned, wanted) = (reference.pinned(digest), digest.clone());
     let (known, named) = images
@@ -239,12 +241,13 @@ async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest
     Ok(known || named)
 }
 
-/// Whether the current assignment still marks the image as unused.
+/// Whether the node's current assignment (desired state) still marks the container image as unused.
 fn is_surplus(images: &Images, image: &ImageAssignment) -> bool {
     images.node.assignment().images.get(&image.reference).is_some_and(|image| image.unused)
 }
 
-/// Removes a name from an image. [`collect_garbage`] deletes the files once no named image references them.
+/// Removes a name from a container image. [`collect_garbage`] deletes the files once no named image
+/// references them.
 async fn untag(images: &Images, image: &ImageAssignment) -> Result<()> {
     let (reference, digest) = (image.reference.parse()?, image.digest.parse()?);
     images.machine.blocking(move |machine| Ok(machine.images.remove(&reference, &digest)?)).await?;

@@ -1,7 +1,7 @@
 //! An instance's local resources: its shim, files, logs and volumes.
 //!
-//! An instance is a task at a given epoch on this node (`redis-0@3`). This module only locates and removes
-//! resources. Running and migrating containers is the job of `life`, `send` and `receive`.
+//! An instance is a task at a given fencing epoch on this node (`redis-0@3`). This module only locates and
+//! removes resources. Running and migrating containers is the job of `lifecycle`, `send` and `receive`.
 
 mod containers;
 mod disk_usage;

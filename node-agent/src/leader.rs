@@ -20,12 +20,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The node state that a session watches and reports to the leader on every change.
+/// The node state that the agent watches and reports to the leading scheduler on every change.
 #[derive(Debug, Clone)]
 pub(crate) struct ReportSources {
     /// The state of tasks, migrations and checkpoints on this node.
     pub(crate) reports: watch::Receiver<Arc<StatusReports>>,
-    /// The images on this node, by reference.
+    /// The container images on this node, by reference.
     pub(crate) images: watch::Receiver<BTreeMap<String, ImageReport>>,
     /// The checkpoint files on this node, with their digests.
     pub(crate) checkpoints: watch::Receiver<BTreeMap<CheckpointName, String>>,
@@ -37,12 +37,12 @@ pub(crate) struct ReportSources {
     pub(crate) replicated_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the node is under disk pressure. `None` until first measured.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
-    /// Resource usage history of the tasks. The session adds the histories of tasks that have migrated to
-    /// this node.
+    /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier history
+    /// received from the leader is added.
     pub(crate) usage: watch::Sender<UsageHistories>,
 }
 
-/// The parts of the agent that a leader session needs.
+/// The parts of the agent that its session with the leading scheduler needs.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionContext {
     pub(crate) machine: Machine,

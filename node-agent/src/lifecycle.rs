@@ -50,15 +50,19 @@ pub(crate) struct Lifecycle {
     contact: Arc<LeaderContact>,
     images: Images,
     pub(crate) secrets: Secrets,
-    /// The migration source, which must release a frozen container before the container is removed.
+    /// The agent's sending side of migrations, which must release a container that it has frozen before the
+    /// container is removed.
     source: MigrationSource,
-    /// Signals when the firewall covers a container, so that its network can be connected.
+    /// Signals when the firewall has the network policy rules for a container, so that its network can be
+    /// connected.
     policy: PolicyEnforcer,
-    /// Tracks the blocking threads that create resources for each instance.
+    /// Tracks the blocking threads that create resources for each task instance, so that its removal can wait
+    /// for them.
     pub(crate) workers: InstanceMap<TaskTracker>,
-    /// Instances whose main container has exited while this agent keeps their sidecars running and watched.
+    /// Task instances whose main container has exited while this agent keeps their sidecars running and
+    /// watched.
     survivors: InstanceMap<()>,
-    /// Packets buffered for containers that are restored but not yet resumed.
+    /// Network packets buffered for containers that are restored but not yet resumed.
     pub(crate) packets: InstanceMap<PacketBuffers>,
 }
 
@@ -83,8 +87,8 @@ impl Lifecycle {
         }
     }
 
-    /// Runs blocking work that creates resources for an instance. Removal of the instance waits for the work
-    /// to finish.
+    /// Runs blocking work that creates resources for a task instance. Removal of the instance waits for the
+    /// work to finish.
     pub(crate) async fn run_tracked<T, F>(&self, id: &InstanceId, work: F) -> Result<T>
     where
         T: Send + 'static,

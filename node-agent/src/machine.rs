@@ -32,7 +32,8 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// Shared handle to the machine's [`Facilities`]. Cheap to clone.
+/// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and network.
+/// Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine(Arc<Facilities>);
 
@@ -68,7 +69,8 @@ impl std::ops::Deref for Machine {
 }
 
 impl Machine {
-    /// Initializes all facilities that don't depend on a scheduler.
+    /// Initializes the node's container runtime, cgroups, image store and everything else that doesn't depend
+    /// on a scheduler.
     pub(crate) async fn open(config: Config) -> Result<Machine> {
         format::ensure_supported(&config.data_dir)?;
         let dir = |name: &str| config.data_dir.join(name);

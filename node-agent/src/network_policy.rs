@@ -30,12 +30,12 @@ use tokio::time::{sleep, timeout};
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the firewall rules are still installed in the kernel.
 const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a starting or stopping task waits for the catalog to reflect the change. It then waits
-/// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
+/// How long a starting or stopping task waits for the cluster-wide catalog of tasks to reflect the change. It
+/// then waits [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 const CATALOG_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
-/// The instances covered by the installed firewall rules.
+/// The task instances covered by the installed firewall rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct FirewallStatus {
     instances: BTreeSet<String>,
@@ -43,7 +43,7 @@ struct FirewallStatus {
     failure: Option<String>,
 }
 
-/// The state last applied to the kernel.
+/// The firewall rules, nodes and task IPs that were last applied to the kernel's network configuration.
 #[derive(Debug, Default)]
 struct AppliedState {
     rules: Option<FirewallRules>,
@@ -67,8 +67,8 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Waits until the firewall rules cover an instance. If the firewall is unavailable, fails for tasks that
-    /// have a network policy.
+    /// Waits until the firewall rules cover a task instance. If the firewall is unavailable, fails for tasks
+    /// that have a network policy.
     pub(crate) async fn wait_for_firewall(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
         if !task.network.host_aliases.is_empty() {
             self.wait_for_catalog(&id.task).await;
@@ -88,8 +88,9 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Waits for a new task to propagate through the catalog. A task with `hostAliases` may connect to other
-    /// workloads right at startup, so this node must know their names and their nodes must admit the task.
+    /// Waits for a new task to appear in the catalog of tasks that every node receives. A task with
+    /// `hostAliases` may connect to other workloads right at startup, so this node must know their names, and
+    /// the firewalls of their nodes must admit the task.
     async fn wait_for_catalog(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
         let mut known = self.catalog.watch();
@@ -120,7 +121,8 @@ impl PolicyEnforcer {
         sleep(CATALOG_PROPAGATION_DELAY).await;
     }
 
-    /// Applies assignment and catalog changes to the kernel for the lifetime of the agent.
+    /// Keeps the kernel's firewall, service IPs and published ports in sync with the node's assignment and
+    /// the workload catalog, for the lifetime of the agent.
     pub(crate) async fn run(self, machine: Machine, node: NodeHandle) -> Result<()> {
         let (mut assignment, mut known) = (node.watch_assignment(), self.catalog.watch());
         // The node's network is set up before its first assignment arrives.
@@ -152,7 +154,7 @@ impl PolicyEnforcer {
             }
             tokio::select! {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
-                changed = assignment.changed() => changed.context("node actor has exited")?,
+                changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
                 () = sleep(FIREWALL_CHECK_INTERVAL) => {
                     let is_guarded = machine.blocking(|machine| Ok(machine.network()?.is_firewall_loaded()?)).await;
@@ -207,8 +209,8 @@ async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) {
     }
 }
 
-/// Attaches the service IP translation, seeded from the persisted catalog. Returns `None` if this machine
-/// doesn't support it.
+/// Attaches the BPF programs that translate service IPs to task IPs, seeded from the persisted workload
+/// catalog. Returns `None` if this machine doesn't support them.
 fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
     let open = || {
         let cgroup = unified(machine).context("no cgroup2 mount found")?;

@@ -32,14 +32,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Delay in milliseconds before retrying a failed write of the persisted assignment.
+/// Delay in milliseconds before retrying a failed write of the node's assignment (desired state) to disk.
 const PERSIST_RETRY_MS: u64 = 1_000;
 
-/// Minimum interval between syncs of the log position to disk. Assignments change many times per second
-/// during a migration.
+/// Minimum interval between fsyncs of the Raft log position of the node's latest assignment. The syncs are
+/// rate-limited because assignments change many times per second during a migration.
 const POSITION_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The actor that reconciles this node's observed state with its assignment.
+/// The actor that reconciles this node's observed state with its assignment (desired state).
 #[derive(Debug)]
 pub(crate) struct NodeActor {
     machine: Machine,
@@ -48,16 +48,17 @@ pub(crate) struct NodeActor {
     channels: NodeChannels,
     state: PersistedState,
     observed: ObservedState,
-    /// Cancellation token of each instance's running action.
+    /// Cancellation token of the action (such as start or migrate) that is running for each task instance.
     cancels: BTreeMap<InstanceId, CancellationToken>,
-    /// When to retry persisting the assignment. Set only after a failed write.
+    /// When to retry writing the node's assignment (desired state) to disk. Set only after a failed write.
     persist_retry_at_ms: Option<u64>,
     reports: watch::Sender<Arc<StatusReports>>,
     runs: watch::Sender<BTreeSet<ContainerRun>>,
 }
 
 impl NodeActor {
-    /// Loads the persisted assignment and adopts the containers left by a previous agent process.
+    /// Loads the node's persisted assignment (desired state) and adopts the containers left by a previous
+    /// agent process.
     pub(crate) async fn restore(
         parts: ActionContext,
         channels: NodeChannels,
@@ -76,7 +77,9 @@ impl NodeActor {
             tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
         }
         if let Err(error) = machine.blocking(|_| Ok(container_volume::remove_stale_traces()?)).await {
-            tracing::warn!("failed to remove the trace instances of an earlier agent: {error:#}");
+            tracing::warn!(
+                "failed to remove the ftrace instances that an earlier agent used to track volume writes: {error:#}"
+            );
         }
         crate::instance::reset_priorities(&machine, &parts.lifecycle.node);
         let observed = adopt::adopt(&parts, &state.assignment).await?;
@@ -95,7 +98,7 @@ impl NodeActor {
         })
     }
 
-    /// Subscribes to the state of tasks, migrations and checkpoints, which the leader session reports.
+    /// Subscribes to the state of tasks, migrations and checkpoints, which the agent reports to the leader.
     pub(crate) fn reports(&self) -> watch::Receiver<Arc<StatusReports>> {
         self.reports.subscribe()
     }
@@ -105,7 +108,7 @@ impl NodeActor {
         self.runs.subscribe()
     }
 
-    /// Runs the node actor for the lifetime of the agent.
+    /// Runs the node actor (the agent's main reconcile loop) for the lifetime of the agent.
     pub(crate) async fn run(mut self) -> Result<()> {
         tokio::spawn(sync_positions(
             self.machine.clone(),
@@ -154,7 +157,7 @@ impl NodeActor {
         Ok(())
     }
 
-    /// Refreshes the container statuses of a multi-container instance.
+    /// Refreshes the container statuses of a multi-container task instance.
     fn observe_containers(&mut self, id: &InstanceId) {
         let is_alone =
             self.state.assignment.tasks.get(&id.task).is_some_and(|task| task.template.containers.len() == 1);
@@ -163,7 +166,7 @@ impl NodeActor {
         }
     }
 
-    /// Accepts a new assignment, persisting it before acting on it.
+    /// Accepts a new assignment (this node's desired state), persisting it before acting on it.
     async fn accept(&mut self, assignment: Assignment) {
         let adjusted = instances_to_resize(&self.state.assignment, &assignment, &self.observed);
         self.state.assignment = assignment;
@@ -174,8 +177,8 @@ impl NodeActor {
         }
     }
 
-    /// Persists the assignment. On failure, the actor continues and retries later, because its next actions
-    /// may free disk space.
+    /// Writes the node's assignment (desired state) to disk. On failure, the agent continues and retries
+    /// later, because its next actions may free disk space.
     async fn persist(&mut self) {
         let (persisted, page) = (self.store.clone(), self.state.clone());
         let written = self.machine.blocking(move |_| persisted.write(&page)).await;
@@ -185,7 +188,7 @@ impl NodeActor {
         }
     }
 
-    /// Inspects an instance again after its shim was unresponsive.
+    /// Inspects a task instance again after its shim (container parent process) was unresponsive.
     async fn reinspect(&mut self, id: InstanceId) {
         if self.observed.instances.get(&id).is_some_and(|have| have.stage == InstanceStage::Unresponsive) {
             let found = adopt::inspect(&self.parts, &id, &self.state.assignment).await;
@@ -193,7 +196,8 @@ impl NodeActor {
         }
     }
 
-    /// Starts all actions that are due and publishes the reports. Returns when to reconcile next.
+    /// Starts all reconcile actions that are due and publishes the status reports for the leader. Returns
+    /// when to reconcile next.
     fn act(&mut self) -> Option<u64> {
         let mut wake = None;
         // An assignment loaded from disk has generation zero. Start nothing until a leader has sent one.
@@ -234,7 +238,8 @@ impl NodeActor {
         Some(IncomingMigration { id, migration: assigned.clone(), cancel })
     }
 
-    /// Sends the new lease expiry to the shims of all leased tasks.
+    /// Sends the node's new lease expiry to the shims of all tasks that must be frozen when the lease
+    /// expires.
     fn renew_leases(&self) {
         for task in self.state.assignment.tasks.values() {
             let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
@@ -246,8 +251,8 @@ impl NodeActor {
     }
 }
 
-/// Syncs the log position of accepted assignments to disk. Runs separately, because the node actor must never
-/// wait for an fsync.
+/// Syncs the Raft log position of the node's accepted assignments to disk. Runs separately, because the
+/// agent's main loop must never wait for an fsync.
 async fn sync_positions(
     machine: Machine,
     persisted: Arc<StateStore>,
@@ -257,7 +262,7 @@ async fn sync_positions(
         let Some(position) = accepted.borrow_and_update().position else { continue };
         let persisted = persisted.clone();
         if let Err(error) = machine.blocking(move |_| persisted.write_position(&position)).await {
-            tracing::warn!("failed to persist the log position; retrying: {error:#}");
+            tracing::warn!("failed to persist the Raft log position; retrying: {error:#}");
             accepted.mark_changed();
         }
         tokio::time::sleep(POSITION_SYNC_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Tracks recent imports on this node that may not be in the Raft log yet.
+//! Tracks container images and checkpoints that were recently imported on this node and may not be in the
+//! cluster state (Raft log) yet.
 //!
 //! The node garbage-collects whatever is not assigned to it. A fresh import can't be assigned yet, so it gets
 //! a grace period.
@@ -7,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long an import may take to appear in the Raft log.
+/// How long an imported container image or checkpoint is protected from garbage collection while it waits to
+/// be recorded in the Raft log.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Names of recent imports, each with the end of its grace period. Cheap to clone.
+/// Names of recently imported container images or checkpoints, each with the time until which it is protected
+/// from garbage collection. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingImports<K>(Arc<Mutex<BTreeMap<K, Instant>>>);
 
@@ -19,23 +22,24 @@ impl<K: Ord + Clone> PendingImports<K> {
         PendingImports(Arc::default())
     }
 
-    /// Protects a fresh import from garbage collection for [`IMPORT_TIMEOUT`].
+    /// Protects a newly imported image or checkpoint from garbage collection for [`IMPORT_TIMEOUT`].
     pub(crate) fn insert(&self, imported: K) {
         self.insert_with_timeout(imported, IMPORT_TIMEOUT);
     }
 
-    /// Protects a fresh import from garbage collection for `timeout`.
+    /// Protects a newly imported image or checkpoint from garbage collection for `timeout`.
     pub(crate) fn insert_with_timeout(&self, imported: K, timeout: Duration) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(imported, Instant::now() + timeout);
     }
 
-    /// Drops the imports that have reached the Raft log (`is_known`) or whose grace period has expired.
+    /// Stops protecting the imported images or checkpoints that have reached the Raft log (`is_known`) or
+    /// whose grace period has expired.
     pub(crate) fn prune(&self, is_known: impl Fn(&K) -> bool) {
         let mut imported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         imported.retain(|key, until| Instant::now() < *until && !is_known(key));
     }
 
-    /// All imports that may not be in the Raft log yet.
+    /// All imported images or checkpoints that may not be in the Raft log yet.
     pub(crate) fn all(&self) -> BTreeSet<K> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
     }

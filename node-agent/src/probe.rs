@@ -43,7 +43,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Maximum number of probes in their startup phase at the same time on this node.
+/// Maximum number of health probes that are being launched at the same time on this node.
 const MAX_CONCURRENT_PROBES: usize = 8;
 /// How long a probe counts against [`MAX_CONCURRENT_PROBES`]. A probe's cost is in starting it, so one that is merely
 /// waiting doesn't block others.
@@ -88,7 +88,7 @@ pub(crate) async fn run_probes(prober: Prober, mut runs: watch::Receiver<BTreeSe
     }
 }
 
-/// Starts probing an instance. Probing stops when the returned guard is dropped.
+/// Starts the health probes of a task's containers. Probing stops when the returned guard is dropped.
 fn spawn_probes(prober: Prober, id: InstanceId) -> DropGuard {
     let cancel = CancellationToken::new();
     let cancelled = cancel.clone();
@@ -106,8 +106,8 @@ fn spawn_probes(prober: Prober, id: InstanceId) -> DropGuard {
     cancel.drop_guard()
 }
 
-/// Initializes the probe results of a task that has just started, and returns its health. Image errors
-/// surface later, during probing.
+/// Initializes the health probe results of a task that has just started, and returns its health. A failure to
+/// read the container image's `HEALTHCHECK` is ignored here and surfaces during probing.
 pub(crate) async fn init_health(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> HealthStatus {
     let mut all = HealthStatus::Ready;
     // A sidecar that outlived its main container keeps its probe results.
@@ -120,8 +120,8 @@ pub(crate) async fn init_health(machine: &Machine, id: &InstanceId, task: &TaskA
     all
 }
 
-/// Resets one container's probe results and returns the task's health. `own` must contain only this
-/// container.
+/// Resets one container's probe results and returns the task's health. `own` is the task with its template
+/// reduced to this one container.
 pub(crate) async fn init_container_health(
     machine: &Machine,
     member: &InstanceContainer,

@@ -45,7 +45,7 @@ pub(crate) struct MigrationTarget {
     transfers: Transfers,
     /// Divides this node's free memory among incoming tasks.
     budget: MemoryBudget,
-    /// The page stores that are currently receiving memory.
+    /// The page stores (buffers for received memory pages) of the incoming migrations that are in progress.
     stores: ActiveStores,
 }
 

@@ -1,9 +1,9 @@
 //! Provides secrets and configs to containers.
 //!
-//! The assignment contains only pinned references, never values. The node fetches the values from a scheduler
-//! when it creates a container; on a migration target, that is long before the freeze. It keeps them on a
-//! tmpfs ([`store`]) until the instance is removed, so a container can restart while no scheduler is running,
-//! and no value reaches the node's disk.
+//! A node's assignment from the scheduler names the secret versions to use, but never contains their values.
+//! The node fetches the values from a scheduler when it creates a container; on a migration target, that is
+//! long before the freeze. It keeps them on a tmpfs ([`store`]) until the task's instance is removed, so a
+//! container can restart while no scheduler is running, and no value reaches the node's disk.
 
 mod store;
 
@@ -29,14 +29,15 @@ use tokio::time::timeout;
 
 /// Timeout for fetching a secret or config from one scheduler.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum interval between checks for outdated files with `onChange: update`.
+/// Maximum interval between checks for outdated secret and config files that have `onChange: update`.
 const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetches and stores the secrets and configs of this node's containers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Secrets {
     machine: Machine,
-    /// The lock prevents an update from recreating files that were just removed.
+    /// The secret files on the tmpfs. The lock prevents an update from recreating files that were just
+    /// removed.
     store: Arc<Mutex<SecretStore>>,
 }
 
@@ -88,12 +89,13 @@ impl Secrets {
         self.store.lock().write(fetched).context("failed to write the container's secrets")
     }
 
-    /// Removes all secret and config values of an instance.
+    /// Removes all of a task instance's secret and config values from this node.
     pub(crate) fn remove(&self, id: &InstanceId) -> Result<()> {
         self.store.lock().remove(id).context("failed to remove the container's secrets")
     }
 
-    /// Keeps files with `onChange: update` in sync with the assignment. Runs for the lifetime of the agent.
+    /// Keeps secret and config files that have `onChange: update` at the versions that the scheduler assigns.
+    /// Runs for the lifetime of the agent.
     pub(crate) async fn run_updater(self, node: NodeHandle) {
         let mut changes = node.watch_assignment();
         loop {
@@ -128,8 +130,8 @@ impl Secrets {
         Ok(())
     }
 
-    /// Fetches a value from all schedulers concurrently and takes the first success, so an unreachable
-    /// scheduler doesn't delay a start.
+    /// Requests a secret or config from all schedulers concurrently and takes the first success, so that an
+    /// unreachable scheduler doesn't delay a container's start.
     async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
         let requests = self
             .machine

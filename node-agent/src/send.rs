@@ -79,7 +79,8 @@ impl MigrationSource {
         }
     }
 
-    /// Returns the costs that earlier migrations measured for a task and for the link to a node.
+    /// Returns what earlier migrations measured about a task and about the network path to `node`, for
+    /// estimating the next freeze time.
     pub(crate) fn past_costs(&self, task: &TaskId, node: &NodeName) -> PastCosts {
         self.history.costs(task, node)
     }

@@ -321,7 +321,7 @@ impl Peer for AgentService {
     }
 }
 
-/// Looks up an instance's container by name. An empty name selects the main container.
+/// Looks up one of a task's containers on this node by name. An empty name selects the main container.
 fn find_container(agent: &AgentService, id: &InstanceId, name: &str) -> Result<InstanceContainer, Status> {
     if name.is_empty() {
         return Ok(InstanceContainer::main(id));

@@ -27,23 +27,26 @@ pub(crate) use progress::{LiveProgress, Transfers};
 
 use agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 
-/// Maximum payload size of one message, in bytes.
+/// Maximum payload size of one message of a migration stream, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
-/// Capacity of the encoder's input queue, in items.
+/// Capacity, in items, of the queue in front of the thread that compresses and encodes a migration's outgoing
+/// data.
 pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 32;
-/// Capacity of the queue between the encoder and the stream, in messages.
+/// Capacity, in messages, of the queue between a migration's encoder thread and its gRPC stream.
 pub(crate) const STREAM_QUEUE_CAPACITY: usize = 4;
-/// Capacity of the page store thread's queue, in messages.
+/// Capacity, in messages, of the queue in front of the thread that stores received memory pages on a
+/// migration's target.
 pub(crate) const STORE_QUEUE_CAPACITY: usize = 8;
-/// Capacity of an archive writer thread's queue, in chunks.
+/// Capacity, in chunks, of the queue in front of each thread that unpacks a received file tree or volume on a
+/// migration's target.
 pub(crate) const ARCHIVE_QUEUE_CAPACITY: usize = 8;
 
-/// Number of low bits of a process number that hold the PID within the container. Kernel PIDs have at most 22
-/// bits.
+/// Number of low bits that hold the PID in a process number, which combines a container index with a PID
+/// within that container. Kernel PIDs have at most 22 bits.
 const PID_BITS: u32 = 24;
 
-/// Combines a container index and a PID within that container into the process number used in messages. For
-/// the main container, this equals the PID.
+/// Combines a container index and a PID within that container into the process number that identifies a
+/// process in migration messages. For the main container, this equals the PID.
 pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
     container << PID_BITS | pid
 }
@@ -53,7 +56,8 @@ pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
     (process >> PID_BITS, process & ((1 << PID_BITS) - 1))
 }
 
-/// Returns the range of transfer protocol versions that this agent supports.
+/// Returns the range of versions of the node-to-node migration protocol (the transfer protocol) that this
+/// agent supports.
 pub(crate) fn versions() -> VersionRange {
     VersionRange { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
 }

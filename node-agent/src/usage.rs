@@ -1,5 +1,5 @@
-//! Measures the resource usage of tasks and of other processes on the machine, for the leader's load
-//! balancer.
+//! Measures the resource usage of tasks and of other processes on the machine. The leader uses it to decide
+//! which tasks to migrate to balance load.
 //!
 //! The agent also keeps each task's usage history, solely so that it can hand it to a new leader.
 
@@ -17,18 +17,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Sampling interval while memory usage is high or new tasks have just started.
+/// Interval for sampling CPU and memory usage while the node's memory usage is high or new tasks have just
+/// started.
 const FAST_INTERVAL_MS: u64 = 2_000;
 /// Share of the node's memory, in percent, above which usage is sampled at the fast interval.
 const HIGH_MEMORY_PERCENT: u64 = 60;
 /// Share of its CPU limit, in percent, from which a container counts as running at its limit.
 const AT_LIMIT_PERCENT: u64 = 90;
 
-/// A sample of the kernel's usage counters.
+/// A sample of the kernel's CPU and memory usage counters, for the machine and for each container.
 #[derive(Debug, Default)]
 struct Counters {
     at_ms: u64,
-    /// For each assigned instance, the usage and CPU limit of its running containers, by container number.
+    /// For each task instance assigned to this node, the cgroup usage and CPU limit of its running
+    /// containers, by container index.
     tasks: BTreeMap<InstanceId, BTreeMap<u32, (CgroupUsage, Option<u64>)>>,
     /// The machine's idle CPU ticks and total CPU ticks.
     ticks: (u64, u64),
@@ -145,8 +147,9 @@ fn record(
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
-/// Usage by processes other than tasks. Zero for resources set in `[capacity]`, where the operator has
-/// reserved the rest of the machine for them.
+/// Computes the CPU and memory usage of the machine's processes that belong to no task. Zero for a resource
+/// that is set in the agent's `[capacity]` config, because the operator has then reserved the rest of the
+/// machine for those processes.
 fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
     let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
     let (idle, all) =
@@ -159,8 +162,8 @@ fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &
     TaskUsage { cpu_millis, working_set_bytes: bytes, unreclaimable_bytes: bytes, ..TaskUsage::default() }
 }
 
-/// Computes one container's usage between two samples. Microseconds per millisecond give millicores or
-/// permille.
+/// Computes one container's resource usage between two cgroup samples. CPU microseconds per elapsed
+/// millisecond are millicores; stall microseconds per millisecond are permille of pressure.
 fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
     let share = |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
@@ -175,8 +178,8 @@ fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, ela
     }
 }
 
-/// Combines the usage of two containers of a task. CPU pressure and the at-limit flag come from the busier
-/// one.
+/// Combines the resource usage of two containers of a task. The CPU pressure, and whether the task runs at
+/// its CPU limit, come from the container that uses more CPU.
 fn combine(one: TaskUsage, other: TaskUsage) -> TaskUsage {
     TaskUsage {
         cpu_millis: one.cpu_millis + other.cpu_millis,

@@ -27,12 +27,12 @@ use tokio::sync::watch;
 pub(crate) struct VolumeService {
     machine: Machine,
     node: NodeHandle,
-    /// Volumes that the assignment marks for deletion and that no longer exist on this node.
+    /// Volumes that the scheduler has told this node to delete, and that are now gone.
     pub(crate) discarded: watch::Sender<BTreeSet<VolumeDir>>,
-    /// The latest snapshot of each replica stored on this node, and the error for each remote replica that it
-    /// fails to update.
+    /// Volume replication status: the latest snapshot of each volume replica stored on this node, and the
+    /// error for each replica on another node that this node fails to update.
     pub(crate) replicated: watch::Sender<BTreeMap<VolumeDir, ReplicationOutcome>>,
-    /// Whether the disk is nearly full. `None` until first measured.
+    /// Whether the node's disk is nearly full. `None` until first measured.
     pub(crate) disk_pressure: watch::Sender<Option<bool>>,
 }
 

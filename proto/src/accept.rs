@@ -21,11 +21,12 @@ use tokio_stream::wrappers::ReceiverStream;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of pending handshakes per source IP. A new one evicts the oldest from that IP, because a
-/// node shares its IP with its tasks, which must not be able to lock it out.
+/// Maximum number of pending TLS handshakes per source IP. A new one evicts the oldest from that IP instead
+/// of being refused: a node shares its IP with its tasks, which could otherwise lock it out by filling the
+/// limit.
 pub const HANDSHAKES_PER_ADDRESS: usize = 256;
-/// Maximum number of pending handshakes in total. A new one evicts the oldest, so that stalled clients can't
-/// lock others out.
+/// Maximum number of pending TLS handshakes in total. A new one evicts the oldest, so that stalled clients
+/// can't lock others out.
 const HANDSHAKES_MAX: usize = 8192;
 
 /// A connection from a client whose certificate was signed by the cluster CA.
@@ -41,7 +42,8 @@ pub struct AcceptQueues {
 }
 
 impl Credentials {
-    /// Returns a future that accepts TLS connections forever, and sends each to the queue for its client.
+    /// Returns a future that accepts TLS connections forever, and sends each to the queue for its kind of
+    /// client: schedulers, or all others.
     ///
     /// # Errors
     /// Fails if the certificates are malformed.
@@ -96,7 +98,7 @@ impl Credentials {
 struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
 
 impl Handshakes {
-    /// Spawns a handshake, and evicts the oldest one if a limit is reached. Evicting a handshake closes its
+    /// Spawns a TLS handshake task. If too many are pending, aborts the oldest one, which closes its
     /// connection.
     fn spawn(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
         self.0.retain(|(_, task)| !task.is_finished());

@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The file with the key that schedulers use to encrypt secrets. The CA directory and every scheduler have
-/// the same key.
+/// The name of the file with the key that schedulers use to encrypt secrets. The CA directory and every
+/// scheduler hold a copy of the same key.
 pub const SECRETS_KEY_FILE: &str = "secrets.key";
 
 /// The cluster's certificate authority, with its signing key loaded.
@@ -31,7 +31,8 @@ pub struct Authority {
 pub struct CertificateSubject {
     /// The identity that the certificate asserts.
     pub peer: Peer,
-    /// The IPs on which the subject serves. Empty for a client.
+    /// The IPs on which the certificate's holder serves, listed as subject alternative names. Empty for a
+    /// client.
     pub addresses: Vec<IpAddr>,
 }
 

@@ -20,11 +20,11 @@ use tonic::transport::{Channel, Endpoint};
 /// The identity that the server of a connection must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExpectedPeer {
-    /// Exactly the given scheduler, node or user.
+    /// The server must be exactly the given scheduler, node or user.
     Exactly(Peer),
-    /// Any of the schedulers.
+    /// The server may be any of the schedulers.
     AnyScheduler,
-    /// Any node's agent.
+    /// The server may be any node's agent.
     AnyNode,
 }
 
@@ -63,7 +63,7 @@ pub enum ChannelError {
     /// A PEM file lacks the expected certificate or key.
     #[error("failed to read the {what} from its PEM file")]
     Pem {
-        /// The item that was expected, such as `certificate` or `key`.
+        /// The item that was expected in the PEM file, such as `certificate` or `key`.
         what: &'static str,
         #[source]
         cause: rustls::pki_types::pem::Error,

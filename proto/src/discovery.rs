@@ -21,7 +21,8 @@ use tonic::{Status, Streaming};
 /// Minimum and maximum back-off between connection attempts.
 const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
-/// Maximum size of a message from a scheduler. It must fit a node's full assignment.
+/// Maximum size of a gRPC message from a scheduler. It must fit a node's full assignment (everything that the
+/// node must run).
 const MESSAGE_MAX: usize = 64 << 20;
 /// Capacity of the queue of outgoing messages to the scheduler.
 const SEND_QUEUE_CAPACITY: usize = 64;
@@ -74,7 +75,7 @@ pub struct LeaderDiscovery {
     schedulers: Vec<SocketAddr>,
     /// Index of the next scheduler to try.
     next: usize,
-    /// The leader's address, if a follower has provided it.
+    /// The Raft leader's address, if a follower has provided it in a redirect.
     leader_hint: Option<String>,
     backoff: Duration,
     channels: BTreeMap<String, Channel>,
@@ -106,7 +107,8 @@ impl LeaderDiscovery {
     /// applies to each attempt.
     ///
     /// # Errors
-    /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::pause`] before retrying.
+    /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::back_off`] before
+    /// retrying.
     pub async fn attach(
         &mut self,
         hello: Hello,

@@ -8,7 +8,8 @@ use tonic::{Code, Status};
 /// The metadata key in which a follower returns the leader's address.
 pub const LEADER_KEY: &str = "dray-leader";
 
-/// The error reason that an agent returns when it can't connect to a registry.
+/// The machine-readable error reason that an agent returns when it can't connect to a container image
+/// registry.
 pub const REGISTRY_UNREACHABLE: &str = "RegistryUnreachable";
 
 /// Builds a gRPC status with a machine-readable reason.

@@ -17,14 +17,14 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 /// determines its identity.
 pub const SERVER_NAME: &str = "dray";
 
-/// The identity in a certificate.
+/// The identity that a TLS certificate asserts: a scheduler, a node or a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
     /// A scheduler, by its Raft id.
     Scheduler(u64),
     /// A node's agent.
     Node(NodeName),
-    /// A person or automation.
+    /// An API user, either a person or automation, by name.
     User(String),
 }
 
@@ -166,8 +166,8 @@ impl Credentials {
     }
 }
 
-/// Creates an endpoint with the default settings. Its keep-alive detects a dead peer within about ten
-/// seconds.
+/// Creates a gRPC endpoint with the default connection settings. Its HTTP/2 keep-alive detects a dead peer
+/// within about ten seconds.
 pub(crate) fn endpoint(uri: String) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(uri)?
         .tcp_nodelay(true)

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Maximum size in bytes of a gRPC message to or from an agent.
+/// Maximum size in bytes of a gRPC message to or from a node agent.
 pub const AGENT_MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Cached gRPC channels to node agents, keyed by node name and address.
@@ -22,7 +22,8 @@ pub struct AgentChannels {
 }
 
 impl AgentChannels {
-    /// Creates an empty cache that connects with this scheduler's TLS credentials.
+    /// Creates an empty cache of gRPC channels to node agents, which connect with this scheduler's TLS
+    /// credentials.
     pub fn new(credentials: Credentials) -> AgentChannels {
         AgentChannels { credentials, channels: Arc::default() }
     }

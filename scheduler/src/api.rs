@@ -1,5 +1,5 @@
-//! The user-facing gRPC API. Each service validates the request, reads or proposes through [`Cluster`], and
-//! renders the state. Services make no scheduling decisions.
+//! The user-facing gRPC API. Each service validates the request, reads or proposes to Raft through
+//! [`Cluster`], and converts the cluster state to API messages. Services make no scheduling decisions.
 //!
 //! Each object kind has one file with its service, its API representation and its watch. To add a kind, add a
 //! file and register the service in [`Api::add_to`].
@@ -57,7 +57,7 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a request that carries only an object name.
 pub const SHORT_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// The shared context that implements every API service.
+/// The scheduler's user-facing API server. This one type implements all of its gRPC services.
 #[derive(Debug, Clone)]
 pub struct Api {
     cluster: Cluster,
@@ -94,8 +94,8 @@ impl Api {
         Ok(self.cluster.handle().view(read))
     }
 
-    /// Reads the state for a list request. With `last_known`, serves a possibly stale local read that needs
-    /// no leader.
+    /// Reads the cluster state for a list request. If the request sets `last_known`, serves a possibly stale
+    /// local read that needs no Raft leader.
     async fn read_list<T>(
         &self,
         request: &wire::ListRequest,
@@ -104,8 +104,8 @@ impl Api {
         if request.last_known { Ok(self.cluster.handle().view(read)) } else { self.read(read).await }
     }
 
-    /// Proposes `op`, then calls `read` on the resulting state. With `validate_only`, performs a dry run on a
-    /// copy of the state.
+    /// Proposes `op` to Raft, then calls `read` on the resulting cluster state. With `validate_only`,
+    /// performs a dry run on a copy of the state.
     async fn write<T>(
         &self,
         op: Op,
@@ -122,7 +122,7 @@ impl Api {
     }
 }
 
-/// Applies `op` to a copy of the state and calls `read` on the result.
+/// Applies `op` to a copy of the cluster state, bypassing Raft, and calls `read` on the result.
 fn dry_run<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
     let next = state.applied() + 1;
     let outcome = apply(&mut state, next, &Command::new(unix_ms(), op));
@@ -137,7 +137,8 @@ struct WriteOptions {
     validate_only: bool,
 }
 
-/// Returns the error for an object that was deleted between the write and the read that follows.
+/// Returns the error for an API object that was deleted after a request wrote it, but before it could be read
+/// back for the response.
 fn concurrently_deleted(what: &str) -> Status {
     Status::aborted(format!("{what} was deleted concurrently"))
 }

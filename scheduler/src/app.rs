@@ -26,15 +26,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-/// Number of Raft log entries retained behind a snapshot, so that slightly lagging followers can catch up.
+/// Number of Raft log entries retained from before the latest Raft snapshot, so that slightly lagging
+/// followers can catch up.
 const TRAILING_LOG_ENTRIES: u64 = 2_000;
-/// Interval between state consistency checks among the schedulers, if the state has changed. Each check takes
-/// a snapshot.
+/// Interval between checks that all schedulers have the same cluster state, if the state has changed. Each
+/// check takes a Raft snapshot.
 const COMPARE_INTERVAL_MS: u64 = 60_000;
 /// How long a graceful shutdown waits for a leadership transfer, and then for in-flight RPCs.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// Runs the scheduler until SIGTERM or SIGINT. The `links` runtime serves only the other schedulers, so Raft
+/// Runs the scheduler until SIGTERM or SIGINT. `raft_runtime` serves only the other schedulers, so Raft
 /// heartbeats never queue behind requests from nodes.
 ///
 /// # Errors
@@ -85,7 +86,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     ended
 }
 
-/// Calls `make` in the context of `runtime`, so that the tasks it spawns run on that runtime.
+/// Calls `make` in the context of `runtime`, so that the Tokio tasks it spawns run on that runtime.
 fn in_runtime<T>(runtime: &Handle, make: impl FnOnce() -> T) -> T {
     let _entered = runtime.enter();
     make()
@@ -126,7 +127,7 @@ fn start_replica(
         max_version: config.cluster_version_max,
     };
     let replica = Replica::new(setup, recovered, &raft_logger())
-        .context("failed to start the replica from the Raft log")?;
+        .context("failed to start Raft from the stored Raft log")?;
     let (last_term, last_index) = replica.last_entry();
     match replica.state().identity().cluster() {
         Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the Raft log"),
@@ -157,7 +158,7 @@ async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> 
     }
 }
 
-/// Transfers leadership to another scheduler, if this scheduler is the leader.
+/// Transfers Raft leadership to another scheduler, if this scheduler is the leader.
 async fn transfer_leadership(cluster: &Cluster) {
     let mut raft_status = cluster.handle().subscribe_status();
     let others: Vec<u64> = cluster.voters().keys().copied().filter(|id| *id != cluster.id()).collect();

@@ -6,7 +6,7 @@
 //! | --- | --- | --- | --- |
 //! | user API | yes | no | no |
 //! | AgentSession | no | own session only | no |
-//! | Places | no | yes | no |
+//! | Endpoints | no | yes | no |
 //! | NodeSecrets | no | secrets that its tasks use | no |
 //! | Raft | no | no | voters |
 

@@ -1,5 +1,5 @@
-//! Bootstraps a new cluster, only on an operator's request: an empty data directory could also mean a
-//! replaced machine or an unmounted disk.
+//! Bootstraps a new cluster. This happens only on an operator's request, never automatically, because an
+//! empty data directory could also mean a replaced machine or an unmounted disk of an existing cluster.
 
 use crate::cluster::Cluster;
 use dray_proto::status::with_reason;
@@ -9,16 +9,17 @@ use futures::future::try_join_all;
 use scheduler_core::replica::BootstrapMembers;
 use tonic::{Code, Status};
 
-/// The action that a bootstrap request requires.
+/// What a request to bootstrap the cluster has to do.
 #[derive(Debug, PartialEq, Eq)]
 enum BootstrapPlan {
-    /// Initialize all schedulers. An interrupted bootstrap may have initialized some already.
+    /// Initialize all schedulers as members of a new cluster. An interrupted bootstrap may have initialized
+    /// some already.
     Initialize(BootstrapMembers),
     /// Nothing to do: all schedulers already belong to the cluster with this ID.
     Exists(String),
 }
 
-/// The reason why a bootstrap is rejected.
+/// The reason why a request to bootstrap the cluster is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum BootstrapError {
     #[error("scheduler {id} at {address} is unreachable; start all schedulers and retry")]
@@ -72,7 +73,8 @@ pub async fn bootstrap_local(cluster: &Cluster, founding: BootstrapMembers) -> R
     Ok(())
 }
 
-/// Decides what a bootstrap request must do. `schedulers` must not be empty.
+/// Decides what a request to bootstrap the cluster must do, given each scheduler's status. `schedulers` must
+/// not be empty.
 fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<BootstrapPlan, BootstrapError> {
     if let Some(away) = schedulers.iter().find(|one| !one.reachable) {
         return Err(BootstrapError::Unreachable { id: away.id, address: away.address.clone() });

@@ -1,5 +1,5 @@
-//! Reads and writes the replicated state from any scheduler. Leader-only operations are forwarded to the
-//! leader, and retried where that is safe.
+//! Reads and writes the replicated cluster state from any scheduler. Operations that need the Raft leader are
+//! forwarded to it, and retried where that is safe.
 //!
 //! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
 //! outcome is retried only if it has a request ID, which deduplicates it.
@@ -25,16 +25,17 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// How long a request is retried while no leader serves it.
+/// How long a read or write of the cluster state is retried while no Raft leader serves it.
 const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout for a single request to the leader.
+/// Timeout for a single request to the Raft leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for fetching another scheduler's status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Delay between attempts to reach the leader.
+/// Delay between attempts to reach the Raft leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How long a rejected node is listed in the scheduler's status. The node's agent reconnects much sooner.
+/// How long a node whose agent this scheduler rejected stays listed in the scheduler's status. A running
+/// agent retries much sooner, which renews the entry.
 const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 
 /// A scheduler in the Raft group, either this one or a peer.
@@ -42,7 +43,7 @@ const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 pub struct Voter {
     /// The scheduler's gRPC address.
     pub address: SocketAddr,
-    /// The channel to the scheduler, or `None` for the local scheduler.
+    /// The gRPC channel to the scheduler, or `None` for the local scheduler.
     pub channel: Option<Channel>,
 }
 
@@ -71,25 +72,25 @@ pub struct Cluster {
     metrics: Arc<Mutex<Metrics>>,
 }
 
-/// The result of a write that was applied.
+/// The result of a write to the cluster state that was committed through Raft and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedWrite {
-    /// The state machine's reply.
+    /// The Raft state machine's reply to the write.
     pub reply: Reply,
     /// The write's index in the Raft log. This scheduler has applied the entry.
     pub index: u64,
 }
 
-/// The reason why a write was not applied, or why its outcome is unknown.
+/// The reason why a write to the cluster state was not applied, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// The state machine rejected the command.
+    /// The Raft state machine rejected the command.
     #[error(transparent)]
     Refused(Box<Refusal>),
-    /// The write requires the leader. Holds the leader's address, if known.
+    /// The write requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
     #[error("this scheduler is not the leader")]
     NotLeader(Option<String>),
-    /// There is no leader, or the leader is unreachable.
+    /// There is no Raft leader, or the leader is unreachable.
     #[error(
         "no leader is elected, so nothing was changed; retry when a quorum of the \
         schedulers is available"
@@ -98,7 +99,7 @@ pub enum ProposeError {
     /// This scheduler has not been bootstrapped.
     #[error("{}", ReadError::Uninitialized)]
     Uninitialized,
-    /// The write may or may not have been applied.
+    /// The Raft leader was lost before it responded, so the write may or may not have been applied.
     #[error(
         "the leader was lost before it responded, so the change may or may not have been applied; retry with \
         the same request_id, which applies it at most once"
@@ -115,10 +116,11 @@ pub enum ProposeError {
         needs: ClusterVersion,
         /// The current cluster version.
         level: ClusterVersion,
-        /// A description of the schedulers that block the upgrade.
+        /// A description of the schedulers that keep the cluster version from being raised, because they are
+        /// too old or unreachable.
         behind: String,
     },
-    /// Too many proposals are pending.
+    /// The Raft leader has too many pending proposals.
     #[error("the leader is overloaded; retry later")]
     Overloaded,
     /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
@@ -129,10 +131,10 @@ pub enum ProposeError {
 /// The reason why a linearizable read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The read requires the leader. Holds the leader's address, if known.
+    /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
     #[error("this scheduler is not the leader")]
     NotLeader(Option<String>),
-    /// No leader confirmed the read index in time.
+    /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
     #[error("no leader is elected; retry when a quorum of the schedulers is available")]
     NoLeader,
     /// This scheduler has not been bootstrapped.
@@ -143,13 +145,14 @@ pub enum ReadError {
     Uninitialized,
 }
 
-/// The failure of a single attempt to propose a command.
+/// The failure of a single attempt to propose a command to Raft.
 enum AttemptError {
-    /// The command was never proposed, so a retry is safe.
+    /// The command was never proposed to Raft, so a retry is safe.
     NotServed,
-    /// The command may have been proposed.
+    /// The command may have been proposed to Raft, so a retry could apply it twice unless it has a request
+    /// ID.
     Unknown,
-    /// The error is not retryable.
+    /// Proposing the command failed in a way that a retry can't fix.
     Final(ProposeError),
 }
 
@@ -222,7 +225,8 @@ impl Cluster {
         &self.handle
     }
 
-    /// Calls `look` with the state, this scheduler's usage metrics, and the leader's clock in milliseconds.
+    /// Calls `read` with the cluster state, the resource usage metrics that this scheduler has collected, and
+    /// the leader's clock in milliseconds.
     pub fn with_metrics<T>(&self, read: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
         self.handle.view(|state| read(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
     }
@@ -237,7 +241,7 @@ impl Cluster {
         &self.voters
     }
 
-    /// Returns the address of the last known leader.
+    /// Returns the address of the last known Raft leader.
     pub fn leader_address(&self) -> Option<String> {
         let leader = self.handle.status().leader?;
         self.voters.get(&leader).map(|voter| voter.address.to_string())
@@ -311,8 +315,8 @@ impl Cluster {
         format!("scheduler-{}-{:x}", self.id, self.serial.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Proposes a write, forwarding it to the leader if necessary. On success, this scheduler has also
-    /// applied the write.
+    /// Proposes a write to Raft, forwarding it to the leader if necessary. On success, this scheduler has
+    /// also applied the write.
     ///
     /// # Errors
     /// [`ProposeError::Unknown`] means that the write may have been applied.
@@ -344,7 +348,7 @@ impl Cluster {
         }
     }
 
-    /// Proposes a write on this scheduler, without forwarding or retries.
+    /// Proposes a write to this scheduler's own Raft replica, without forwarding to the leader or retries.
     ///
     /// # Errors
     /// Fails if this scheduler is not the leader, and otherwise like [`Cluster::propose`].
@@ -392,8 +396,8 @@ impl Cluster {
         Ok(AppliedCommand { result: decode_result(&answer.outcome)?, index: answer.index })
     }
 
-    /// Returns the channel to the leader, or `None` if the leader is this scheduler or unknown. Callers then
-    /// use the local replica, which rejects the request unless it is the leader.
+    /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or unknown.
+    /// Callers then use the local Raft replica, which rejects the request unless it is the leader.
     pub fn leader_channel(&self) -> Option<Channel> {
         let leader = self.handle.status().leader?;
         self.voters.get(&leader)?.channel.clone()
@@ -433,7 +437,7 @@ impl Cluster {
     }
 }
 
-/// Classifies the gRPC error of a proposal that was forwarded to the leader.
+/// Decides from the gRPC error of a Raft proposal that was forwarded to the leader whether a retry is safe.
 fn classify_forward_error(status: &Status) -> AttemptError {
     let reason = details(status).reason;
     match reason.as_str() {

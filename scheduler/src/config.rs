@@ -31,8 +31,9 @@ pub struct Config {
     pub timing: Timing,
     /// Limits on concurrent migrations.
     pub migrations: MigrationLimits,
-    /// The highest cluster version that this scheduler supports. While one scheduler holds the cluster
-    /// version back, all can still be rolled back to the previous release.
+    /// The highest cluster version (version of the rules that all schedulers follow) that this scheduler
+    /// accepts. As long as one scheduler keeps the cluster version from being raised, all can still be rolled
+    /// back to the previous release.
     pub cluster_version_max: ClusterVersion,
 }
 
@@ -83,8 +84,8 @@ pub struct Timing {
     pub heartbeat_ticks: usize,
     /// Interval between an agent's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Lease duration: how long an agent may run tasks that can restart elsewhere, counted from when it sent
-    /// its last acknowledged heartbeat.
+    /// Lease duration: how long a node agent may keep running tasks that could be restarted on another node,
+    /// counted from when it sent its last acknowledged heartbeat.
     pub lease_ms: u64,
     /// Time without a heartbeat after which the leader declares a node lost.
     pub loss_ms: u64,
@@ -154,11 +155,11 @@ pub enum ConfigError {
     /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
     #[error("{path}: {cause}")]
     Syntax { path: PathBuf, cause: Box<toml::de::Error> },
-    /// A value fails validation.
+    /// A value in the configuration file fails validation.
     #[error("{path}: {problem}")]
     Value {
         path: PathBuf,
-        /// The offending key and the rule that it violates.
+        /// The offending configuration key and the rule that it violates.
         problem: String,
     },
 }
@@ -228,7 +229,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns the configuration for the leader's planner.
+    /// Returns the configuration for the reconciliation planner that runs on the Raft leader.
     pub fn planning(&self) -> plan::PlannerConfig {
         let MigrationLimits { per_node, nodes, per_link } = self.migrations.clone();
         plan::PlannerConfig {

@@ -1,9 +1,9 @@
 //! Streams endpoint locations (which node has which IP address) to subscribed nodes, with an update whenever
 //! an address moves.
 //!
-//! Every scheduler serves this from its local state, to spread the load. One task per scheduler processes
-//! state changes and wakes the subscribers of each moved address, so the cost of a change doesn't depend on
-//! the number of nodes.
+//! Every scheduler serves this from its local state, to spread the load. One Tokio task per scheduler
+//! processes state changes and wakes the subscribers of each moved address, so the cost of a change doesn't
+//! depend on the number of nodes.
 //!
 //! ```text
 //! state, change ring --> map: which addresses moved --> subscribers to notify --> one stream per node
@@ -32,24 +32,28 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::endpoints_server::EndpointsServer;
 
-/// Timeout for a node's first subscription request on a new stream.
+/// Timeout for a node's first subscription request on a new stream of endpoint locations.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a scheduler keeps serving endpoints without a leader. Longer than an election.
+/// How long a scheduler keeps streaming endpoint locations to nodes while there is no Raft leader. Longer
+/// than an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a scheduler without a leader keeps serving nodes that accept stale data. Those nodes then try
-/// another scheduler.
+/// How long a scheduler without a Raft leader keeps streaming endpoint locations to nodes that accept stale
+/// data. Those nodes then try another scheduler.
 const LEADERLESS_STALE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long catalog changes are batched, because each update goes to every node.
+/// How long changes to the service catalog (all workloads and their tasks) are batched, because each update
+/// goes to every node.
 const CATALOG_BATCH_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of responses queued for a slow node. Further changes are coalesced into the next response.
+/// Maximum number of endpoint updates queued for a slow node. Further changes are coalesced into the next
+/// update.
 const RESPONSE_QUEUE_LEN: usize = 2;
 
-/// The gRPC service that streams endpoint locations and the catalog to nodes. Cheap to clone.
+/// The gRPC service that streams endpoint locations (which node hosts which IP address) and the service
+/// catalog to nodes. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct EndpointsService {
     cluster: Cluster,
     shared: Arc<Mutex<EndpointState>>,
-    /// Signaled when the catalog changes.
+    /// Signaled when the service catalog (all workloads and their tasks) changes.
     catalog_changed: Arc<watch::Sender<()>>,
 }
 
@@ -61,7 +65,7 @@ struct EndpointState {
 }
 
 impl EndpointsService {
-    /// Creates the service with no subscribers.
+    /// Creates the `Endpoints` gRPC service with no subscribed nodes.
     pub fn new(cluster: Cluster) -> EndpointsService {
         EndpointsService {
             cluster,
@@ -70,12 +74,13 @@ impl EndpointsService {
         }
     }
 
-    /// Returns the tonic server for this service.
+    /// Returns the tonic server for the `Endpoints` gRPC service.
     pub fn server(&self) -> EndpointsServer<EndpointsService> {
         EndpointsServer::new(self.clone())
     }
 
-    /// Propagates state changes to the subscribed nodes until the Raft replica stops.
+    /// Propagates changes of endpoint locations and of the service catalog to the subscribed nodes, until
+    /// this scheduler's Raft replica stops.
     pub async fn run(self) {
         let mut applied = self.cluster.handle().subscribe_applied();
         let mut due = None;
@@ -96,8 +101,8 @@ impl EndpointsService {
         }
     }
 
-    /// Applies new state changes, and returns whether the catalog changed. Lock order: the cluster state
-    /// first, then [`EndpointState`].
+    /// Updates the endpoint locations and the service catalog from new cluster state changes, and returns
+    /// whether the catalog changed. Lock order: the cluster state first, then [`EndpointState`].
     fn catch_up(&self) -> bool {
         self.cluster.handle().view_with_ring(|state, ring| {
             let mut board = self.shared.lock();
@@ -107,8 +112,8 @@ impl EndpointsService {
         })
     }
 
-    /// Catches up with everything that any scheduler has sent to nodes so far. Without a leader this fails,
-    /// unless `allow_stale` allows stale data.
+    /// Brings this scheduler's endpoint locations and service catalog at least as up to date as anything that
+    /// any scheduler has sent to nodes. Without a Raft leader this fails, unless the node accepts stale data.
     async fn sync(&self, accept_old: bool) -> Result<(), Status> {
         match (self.cluster.handle().status().leader, accept_old) {
             (Some(_), _) => drop(self.cluster.read_barrier().await?),
@@ -158,7 +163,7 @@ impl wire::endpoints_server::Endpoints for EndpointsService {
     }
 }
 
-/// Returns once this scheduler has had no leader for `limit`.
+/// Returns once this scheduler has known no Raft leader for `limit`.
 async fn without_leader(mut raft_status: watch::Receiver<RaftStatus>, limit: Duration) {
     // A stopped Raft host counts as having no leader.
     while raft_status.wait_for(|now| now.leader.is_none()).await.is_ok() {
@@ -169,25 +174,26 @@ async fn without_leader(mut raft_status: watch::Receiver<RaftStatus>, limit: Dur
     }
 }
 
-/// The endpoint stream to one node, which lasts until either side closes it.
+/// The gRPC stream of endpoint locations to one node, which lasts until the node or the scheduler closes it.
 struct NodeStream {
     id: StreamId,
     /// Notified when there are endpoint updates to send.
     wake: Arc<Notify>,
     shared: Arc<Mutex<EndpointState>>,
     queue: mpsc::Sender<Result<wire::EndpointUpdateResponse, Status>>,
-    /// Set if the node subscribed to the catalog.
+    /// The node's position in the service catalog (all workloads and their tasks), if it subscribed to the
+    /// catalog.
     catalog: Option<CatalogCursor>,
 }
 
-/// Tracks the catalog version that a node has received.
+/// Tracks which version of the service catalog (all workloads and their tasks) a node has received.
 struct CatalogCursor {
     changed: watch::Receiver<()>,
     read: Option<catalog::CatalogVersion>,
 }
 
 impl CatalogCursor {
-    /// Waits until there is a catalog update to send. Cancel safe.
+    /// Waits until there is a service catalog update to send to the node. Cancel safe.
     async fn wait_for_change(reader: &mut Option<CatalogCursor>) {
         match reader {
             Some(reader) if reader.read.is_none() => {}
@@ -224,7 +230,7 @@ impl NodeStream {
         tokio::pin!(too_old);
         let (mut has_update, queue) = (false, self.queue.clone());
         loop {
-            // Cancel safe: tonic buffers a partially read message, and `owes` records the wakeup.
+            // Cancel safe: tonic buffers a partially read message, and `has_update` records the wakeup.
             tokio::select! {
                 request = requests.message() => match request? {
                     Some(request) => self.update_subscription(request.try_into()?)?,

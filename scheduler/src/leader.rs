@@ -1,5 +1,5 @@
-//! The leader loop: declares silent nodes lost, plans, and proposes the plan's steps. Only one instance of
-//! the loop runs at a time.
+//! The Raft leader's reconciliation loop: declares nodes lost after missed heartbeats, plans the commands
+//! that reconcile the cluster, and proposes them to Raft. Only one instance of the loop runs at a time.
 //!
 //! ```text
 //! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
@@ -26,10 +26,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-/// Interval between checks of deadlines and node liveness while the state doesn't change.
+/// Interval between the leader's checks of deadlines and node liveness while the cluster state doesn't
+/// change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Period after an election in which liveness is checked more often, because new tasks wait for the first
-/// nodes to reconnect.
+/// Period after a Raft election in which node liveness is checked more often. Pending tasks can't be placed
+/// until the first nodes have reconnected to the new leader, so this should be noticed early.
 const POST_ELECTION_PERIOD: Duration = Duration::from_secs(1);
 const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -38,11 +39,12 @@ const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
 const BALANCE_IDLE_FACTOR: u32 = 100;
 
-/// Maximum number of steps per plan: few enough to apply within a heartbeat, and enough to amortize the
-/// planner's scan of all tasks.
+/// Maximum number of commands per reconciliation pass: few enough to apply within a heartbeat, and enough to
+/// amortize the planner's scan of all tasks.
 const PLAN_STEPS_MAX: usize = 2_000;
 
-/// Maximum number of steps per Raft log entry. Applying that many takes about as long as persisting them.
+/// Maximum number of planned commands batched into one Raft log entry. Applying that many takes about as long
+/// as persisting them.
 const STEPS_PER_ENTRY: usize = 250;
 
 /// Timeout for fetching the log tail of a failed task. The leader loop is blocked meanwhile.
@@ -51,7 +53,8 @@ const LOG_TAIL_TIMEOUT: Duration = Duration::from_millis(500);
 const LOG_TAIL_LINES: u64 = 10;
 const LOG_TAIL_CHARS: usize = 2_000;
 
-/// Runs the leader loop whenever this scheduler is the leader. Returns when the Raft replica stops.
+/// Runs the reconciliation loop whenever this scheduler is the Raft leader. Returns when its Raft replica
+/// stops.
 pub async fn run(
     cluster: Cluster,
     contacts: SessionRegistry,
@@ -165,7 +168,7 @@ impl Leader<'_> {
         plan(state, self.cluster.handle().now_ms(state), planning).steps
     }
 
-    /// Runs one load balancing round. Placement and drains use the round's node loads until the next round.
+    /// Runs the load balancer once. Placement and drains use the node loads computed here until its next run.
     fn balance(&self, balancer: &mut Balancer, planning: &mut PlannerConfig) -> Vec<PlanStep> {
         let started = Instant::now();
         planning.loads = Arc::new(self.cluster.with_metrics(|state, metrics, now_ms| {
@@ -177,13 +180,13 @@ impl Leader<'_> {
         tracing::debug!(
             took_ms = started.elapsed().as_millis(),
             tasks = planning.loads.tasks.len(),
-            "balancing round"
+            "finished a load balancing round"
         );
         ops.into_iter().map(|op| PlanStep { op, reason: "load balancing".into() }).collect()
     }
 
-    /// Attaches the task's last log lines to each rolling update or job failure, because the task and its log
-    /// are about to be replaced.
+    /// Attaches the failed task's last log lines to each planned command that fails a rolling update or job
+    /// run, because the task and its log are about to be replaced.
     async fn attach_log_tails(&self, steps: &mut [PlanStep]) {
         for step in steps {
             let (Op::FailUpdate { failure, .. } | Op::FinishRun { failure: Some(failure), .. }) =
@@ -210,8 +213,9 @@ impl Leader<'_> {
         }
     }
 
-    /// Proposes all steps in order and waits for the results. Returns whether any step took effect. If none
-    /// did, the same plan would be rejected again.
+    /// Proposes all planned commands to Raft in order and waits for the results. Returns whether any took
+    /// effect. If none did, replanning at once is pointless, because the same commands would be rejected
+    /// again.
     async fn propose(&self, steps: Vec<PlanStep>) -> bool {
         steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
         let proposals = batch_steps(steps).into_iter().map(|op| async move {
@@ -220,15 +224,15 @@ impl Leader<'_> {
                 Ok(Ok(Reply::Batch { done })) => done > 0,
                 Ok(Ok(_)) => true,
                 Ok(Err(refusal)) => {
-                    tracing::debug!(%refusal, "plan step rejected because the state has changed");
+                    tracing::debug!(%refusal, "reconciliation command rejected because the cluster state has changed");
                     false
                 }
                 Err(error @ ProposeError::Malformed(_)) => {
-                    tracing::error!(%error, "failed to propose a malformed plan step");
+                    tracing::error!(%error, "failed to propose a malformed reconciliation command to Raft");
                     false
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "failed to propose a plan step");
+                    tracing::debug!(%error, "failed to propose a reconciliation command to Raft");
                     false
                 }
             }
@@ -281,7 +285,7 @@ fn liveness_step(op: Op) -> PlanStep {
     PlanStep { op, reason: "node liveness".into() }
 }
 
-/// Batches plan steps into Raft log entries of at most `STEPS_PER_ENTRY` steps each.
+/// Batches the planner's commands into Raft log entries of at most `STEPS_PER_ENTRY` commands each.
 fn batch_steps(steps: Vec<PlanStep>) -> Vec<Op> {
     let mut ops = steps.into_iter().map(|step| step.op);
     let mut entries = Vec::new();

@@ -17,7 +17,8 @@ struct Args {
     config: PathBuf,
 }
 
-/// Number of worker threads for traffic between schedulers. One of them may be busy with a snapshot.
+/// Number of worker threads for Raft traffic between schedulers. One of them may be busy with a Raft
+/// snapshot.
 const RAFT_THREADS: usize = 2;
 
 fn main() -> anyhow::Result<()> {

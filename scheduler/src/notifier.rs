@@ -6,11 +6,12 @@ use crate::session_registry::SessionRegistry;
 use scheduler_core::assignment::CheckpointAssignments;
 use tokio::task::yield_now;
 
-/// Number of sessions woken before yielding to other tasks. Waking thousands at once would delay Raft
-/// messages and cost the leader its leadership.
+/// Number of node agent sessions woken before yielding to other Tokio tasks. Waking thousands at once would
+/// delay Raft messages and cost the leader its leadership.
 const WAKE_BATCH_SIZE: usize = 32;
 
-/// Wakes the affected agent sessions after each state change. Returns when the Raft replica stops.
+/// After each cluster state change, wakes the sessions of the node agents that it affects. Returns when this
+/// scheduler's Raft replica stops.
 pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
     let mut applied = cluster.handle().subscribe_applied();
     while applied.changed().await.is_ok() {

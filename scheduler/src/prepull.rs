@@ -1,6 +1,7 @@
 //! Delays each run of a cron job with `imagePullPolicy: always` until its images have been pulled again.
 //!
-//! The planner keeps proposing a due run, so the running pull is the only state. A new leader pulls again.
+//! The planner keeps proposing a due run until it starts, so only the pull in progress needs tracking, in
+//! memory. A new leader pulls again.
 
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
@@ -14,18 +15,19 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Timeout for pulling all images of one cron job run.
+/// Timeout for pulling all container images of one cron job run.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Maximum age of a pull result. An older result belongs to a run that has since been skipped.
+/// Maximum age of the result of pulling a cron job's container images. An older result belongs to a run that
+/// has since been skipped.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A callback that pulls an image into the cluster. The error is a message for the user.
+/// A callback that pulls a container image into the cluster. The error is a message for the user.
 pub type ImagePuller = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// The completion time and result of the pulls for one run.
+/// The completion time and result of pulling the container images for one cron job run.
 type PullOutcome = (Instant, Result<(), String>);
 
-/// The image pulls for cron job runs that are in progress during one leadership term.
+/// The container image pulls in progress for cron job runs, during one Raft leader term.
 pub(crate) struct Prepulls {
     pull: ImagePuller,
     in_progress: BTreeMap<WorkloadName, AbortOnDropHandle<PullOutcome>>,
@@ -36,8 +38,8 @@ impl Prepulls {
         Prepulls { pull, in_progress: BTreeMap::new() }
     }
 
-    /// Filters a plan step: holds back the start of a run while its images are being pulled, and skips the
-    /// run if a pull failed.
+    /// Filters a planned command: holds back the start of a cron job run while its container images are being
+    /// pulled, and skips the run if a pull failed.
     pub(crate) fn admit(&mut self, state: &State, step: PlanStep) -> Option<PlanStep> {
         let Op::StartRun { workload, due_ms } = &step.op else { return Some(step) };
         let containers = state.workload(workload)?.spec.template.containers.iter();
@@ -53,7 +55,8 @@ impl Prepulls {
         })
     }
 
-    /// Starts or polls the pull of a workload's images. Returns `None` while the pull is in progress.
+    /// Starts or polls the pull of a workload's container images. Returns `None` while the pull is in
+    /// progress.
     fn poll(&mut self, workload: &WorkloadName, images: Vec<String>) -> Option<Result<(), String>> {
         let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images)));
         let joined = self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;

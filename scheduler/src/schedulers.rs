@@ -29,7 +29,8 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// Returns the tonic server, which rejects requests from non-voters before reading their messages.
+    /// Returns the tonic server for the `Raft` gRPC service, which rejects requests from anyone but Raft
+    /// voters before reading their messages.
     pub fn server(
         cluster: Cluster,
         transfers: ProgressTracker,

@@ -1,4 +1,5 @@
-//! The listeners: TCP with mutual TLS for all clients, and a Unix socket for the machine's root user.
+//! The scheduler's gRPC listeners: TCP with mutual TLS for all clients, and a Unix socket for the machine's
+//! root user.
 
 use crate::api::{Api, SHORT_REQUEST_BYTES_MAX};
 use crate::auth::nodes_only;
@@ -50,7 +51,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Serves on TCP until `stop` completes. Other schedulers are served on the `links` runtime, so they
+    /// Serves gRPC on TCP until `stop` completes. Other schedulers are served on `raft_runtime`, so they
     /// don't queue behind thousands of nodes.
     ///
     /// # Errors

@@ -38,16 +38,18 @@ use wire::scheduler_message::Message;
 
 /// Timeout for an agent's initial `Hello` message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an attaching agent is kept waiting for a leader election. Shorter than the agent's own timeout.
+/// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter than the
+/// agent's own timeout.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of messages queued for a slow agent.
 const SESSION_QUEUE_LEN: usize = 64;
 /// Maximum size of a session message from an agent.
 const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of an agent's `Hello`, whose node description is stored in the replicated state.
+/// Maximum size of a node agent's `Hello` message. Limited because the node description in it is stored in
+/// the replicated cluster state.
 const HELLO_BYTES_MAX: usize = 256 << 10;
 
-/// The `AgentSession` gRPC service, to which node agents attach.
+/// The `AgentSession` gRPC service, through which each node agent keeps a session with the Raft leader.
 #[derive(Debug, Clone)]
 pub struct SessionService {
     cluster: Cluster,
@@ -56,7 +58,7 @@ pub struct SessionService {
 }
 
 impl SessionService {
-    /// Returns the tonic server for this service.
+    /// Returns the tonic server for the `AgentSession` gRPC service.
     pub fn server(
         cluster: Cluster,
         contacts: SessionRegistry,
@@ -66,8 +68,8 @@ impl SessionService {
             .max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
     }
 
-    /// Fails unless this scheduler is the leader. Waits briefly for an ongoing election, so that thousands of
-    /// agents don't have to poll.
+    /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so that
+    /// thousands of agents don't have to poll.
     async fn ensure_leader(&self) -> Result<(), Status> {
         let is_decided =
             |now: &RaftStatus| now.is_leader || now.leader.is_some_and(|leader| leader != self.cluster.id());
@@ -102,8 +104,8 @@ impl SessionService {
         Ok(Attachment { session, level, welcome, signals })
     }
 
-    /// Records volumes on the node's disk that the state doesn't know. Must complete before the agent can
-    /// report removing one of them.
+    /// Records in the Raft log the volumes on a node's disk that the cluster state doesn't know. Must
+    /// complete before the node's agent can report removing one of them.
     async fn record_unknown_volumes(
         &self,
         name: &NodeName,
@@ -136,7 +138,7 @@ impl SessionService {
 /// The result of registering a node.
 struct Attachment {
     session: u64,
-    /// The cluster version, read just before the registration.
+    /// The cluster version, read just before the node was registered.
     level: ClusterVersion,
     welcome: wire::Welcome,
     signals: SessionSignals,

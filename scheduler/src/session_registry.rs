@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Heartbeats that arrive within this interval share one quorum confirmation. One confirmation per heartbeat
-/// would take most of the leader's time in a large cluster. Batching doesn't extend leases, which count from
-/// when the heartbeat was sent.
+/// The leader acknowledges a node's heartbeat only after a Raft quorum has confirmed its leadership.
+/// Heartbeats that arrive within this interval share one confirmation, because one per heartbeat would take
+/// most of the leader's time in a large cluster. Batching doesn't extend leases, which count from when the
+/// heartbeat was sent.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks the sessions and heartbeats of node agents while this scheduler is the leader.
@@ -38,12 +39,12 @@ struct Term {
     checkpoint_assignments: Arc<CheckpointAssignments>,
 }
 
-/// The registry's entry for an open agent session.
+/// The leader's record of an open session with a node agent.
 #[derive(Debug)]
 struct OpenSession {
-    /// Dropping this sender tells the session to end.
+    /// Dropping this sender tells the node agent's session to end.
     _end_on_drop: oneshot::Sender<()>,
-    /// Notified when the node's assignment may have changed.
+    /// Notified when the node's assignment (everything that it must run and know) may have changed.
     changed: Arc<Notify>,
     /// The agent's protocol version.
     protocol: u32,
@@ -52,36 +53,40 @@ struct OpenSession {
 /// The result of evaluating node heartbeats.
 #[derive(Debug, Default)]
 pub struct LivenessReport {
-    /// Commands that declare nodes silent or lost, or choose the witness nodes.
+    /// Raft commands that declare nodes silent (missing heartbeats) or lost, or choose the witness nodes that
+    /// agents query when there is no leader.
     pub verdicts: Vec<Op>,
     /// The nodes whose heartbeats are overdue.
     pub silent: BTreeSet<NodeName>,
 }
 
-/// The signals that an agent session waits on.
+/// The notifications that the leader's session with a node agent waits for: end the session, or send a new
+/// assignment.
 #[derive(Debug)]
 pub struct SessionSignals {
-    /// Fires when the node opens a newer session, or when this scheduler loses leadership.
+    /// Fires to end a node agent's session when the agent opens a newer one, or when this scheduler loses
+    /// Raft leadership.
     pub ended: oneshot::Receiver<()>,
-    /// Notified when the node's assignment may have changed.
+    /// Notified when the node's assignment (everything that it must run and know) may have changed.
     pub changed: Arc<Notify>,
 }
 
 impl SessionRegistry {
-    /// Creates an empty registry that is not serving agents yet.
+    /// Creates an empty registry of node agent sessions, which is not serving agents yet.
     pub fn new(timing: HeartbeatTiming) -> SessionRegistry {
         let admission = Arc::new(Mutex::new(Admission::new(timing.lease_ms)));
         let is_serving = watch::Sender::new(false);
         SessionRegistry { timing, started: Instant::now(), term: Arc::default(), admission, is_serving }
     }
 
-    /// Locks the gate that decides when a leader may serve agents. Lock order: the cluster state first, then
-    /// this lock.
+    /// Locks the admission gate, which after an outage keeps a new leader from serving agents until the nodes
+    /// have reported their Raft log positions. Lock order: the cluster state first, then this lock.
     pub fn admission(&self) -> parking_lot::MutexGuard<'_, Admission> {
         self.admission.lock()
     }
 
-    /// Periodically reports to the admission gate whether the cluster has a leader. Never returns.
+    /// Periodically tells the admission gate, which delays serving agents after an outage, whether the
+    /// cluster has a Raft leader. Never returns.
     pub async fn observe_leaders(self, cluster: Cluster) {
         loop {
             let has_leader = cluster.handle().status().leader.is_some();
@@ -90,7 +95,7 @@ impl SessionRegistry {
         }
     }
 
-    /// Waits until this scheduler serves agents.
+    /// Waits until this scheduler is the Raft leader and accepts sessions from node agents.
     pub async fn until_serving(&self) {
         // This can't fail, because `self` owns the sender.
         let _ = self.is_serving.subscribe().wait_for(|is_serving| *is_serving).await;
@@ -101,7 +106,8 @@ impl SessionRegistry {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns when the next batch of heartbeats is confirmed with a quorum.
+    /// Returns when the leader next confirms its leadership with a Raft quorum, in order to acknowledge a
+    /// batch of node heartbeats.
     pub fn next_confirmation(&self) -> Instant {
         let passed = self.started.elapsed().as_millis() / CONFIRMATION_INTERVAL.as_millis();
         self.started + CONFIRMATION_INTERVAL * u32::try_from(passed + 1).unwrap_or(u32::MAX)
@@ -123,7 +129,8 @@ impl SessionRegistry {
         self.is_serving.send_replace(true);
     }
 
-    /// Ends all sessions, because this scheduler lost leadership or the cluster is on hold.
+    /// Ends all node agent sessions, because this scheduler lost Raft leadership or the cluster is on hold
+    /// after losing log entries.
     pub fn end_term(&self) {
         self.is_serving.send_replace(false);
         *self.term.lock() = Term::default();
@@ -142,8 +149,8 @@ impl SessionRegistry {
         Some(SessionSignals { ended, changed })
     }
 
-    /// Returns the notifiers of the sessions that a state change affects, and stores the new checkpoint
-    /// assignments, if given.
+    /// Returns the wakeup handles of the agent sessions whose nodes a cluster state change affects. If given,
+    /// also stores the new list of checkpoints that each node must take and keep.
     pub fn affected_sessions(
         &self,
         concerned: &AffectedNodes,
@@ -173,7 +180,8 @@ impl SessionRegistry {
         state.nodes().values().filter(|node| node.liveness == Liveness::Ready).all(knows)
     }
 
-    /// Records a heartbeat. `told` is the generation of the assignment that the node is following.
+    /// Records a node's heartbeat. `generation` identifies the version of the assignment that the node is
+    /// following.
     pub fn heartbeat(&self, node: &NodeName, session: u64, generation: u64) -> HeartbeatAction {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();

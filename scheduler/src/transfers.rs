@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
-/// Delay between progress messages to a follower, and between a follower's attempts to subscribe to the
-/// leader.
+/// Delay between migration progress messages from the Raft leader to a follower, and between a follower's
+/// attempts to subscribe to them.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest reported progress of each running migration.
@@ -28,7 +28,7 @@ pub struct ProgressTracker {
 /// Transfer progress by migration ID.
 pub type ProgressByMigration = BTreeMap<MigrationId, TransferStatus>;
 
-/// The sending half of a follower's progress stream.
+/// The sending half of the stream of migration progress from the Raft leader to a follower.
 pub type ProgressSender = mpsc::Sender<Result<wire::TransferProgress, Status>>;
 
 impl Default for ProgressTracker {
@@ -52,17 +52,17 @@ impl ProgressTracker {
         });
     }
 
-    /// Drops all recorded progress.
+    /// Drops the recorded progress of all migrations.
     pub fn clear(&self) {
         self.retain(|_| false);
     }
 
-    /// Subscribes to progress changes.
+    /// Subscribes to changes in the transfer progress of migrations.
     pub fn subscribe(&self) -> watch::Receiver<ProgressByMigration> {
         self.latest.subscribe()
     }
 
-    /// Renders a migration for the API, including its transfer progress.
+    /// Converts a migration to its API message, including its transfer progress.
     pub fn render(&self, migration: &Migration) -> wire::Migration {
         let progress = self.latest.borrow().get(&migration.id).copied();
         wire::Migration {
@@ -95,7 +95,8 @@ fn from_wire(message: wire::TransferProgress) -> Result<ProgressByMigration, Val
     message.migrations.into_iter().map(TryInto::try_into).collect()
 }
 
-/// Streams rate-limited progress updates to one follower, until this scheduler loses leadership.
+/// Streams rate-limited migration progress updates to one Raft follower, until this scheduler loses
+/// leadership.
 pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to: ProgressSender) {
     let (mut board, mut raft_status) = (transfers.subscribe(), cluster.handle().subscribe_status());
     loop {

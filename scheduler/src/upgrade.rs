@@ -42,8 +42,8 @@ pub fn check_agent(node: &NodeName, supported: &ProtocolRange, level: ClusterVer
     Err(with_reason(Code::FailedPrecondition, reason, message))
 }
 
-/// Raises the cluster version whenever this scheduler is the leader and all members support the next one.
-/// Returns when the Raft replica stops.
+/// Raises the cluster version whenever this scheduler is the Raft leader and all schedulers and node agents
+/// support the next one. Returns when this scheduler's Raft replica stops.
 pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
     let mut raft_status = cluster.handle().subscribe_status();
     while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {

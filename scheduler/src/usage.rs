@@ -17,13 +17,13 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The level of detail of the usage metrics that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UsageDetail {
-    /// Only [`Metrics::total`].
+    /// Only each node's total resource usage ([`Metrics::total`]), without per-task histories.
     Totals,
     Histories,
 }
 
-/// Calls `look` with the state, the leader's metrics and the current time. The metrics are empty if the
-/// leader doesn't respond.
+/// Calls `read` with the cluster state, the Raft leader's resource usage metrics and the current time. The
+/// metrics are empty if the leader doesn't respond.
 pub(crate) async fn with_metrics<T>(
     cluster: &Cluster,
     detail: UsageDetail,
@@ -34,7 +34,9 @@ pub(crate) async fn with_metrics<T>(
     };
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-    let known = fetched.inspect_err(|error| tracing::warn!(%error, "failed to fetch usage from the leader"));
+    let known = fetched.inspect_err(
+        |error| tracing::warn!(%error, "failed to fetch resource usage metrics from the leader"),
+    );
     cluster.handle().view(|state| {
         let (mut metrics, now_ms) = (Metrics::default(), cluster.handle().now_ms(state));
         for NodeUsageReport { node, usage } in known.unwrap_or_default() {
@@ -60,7 +62,7 @@ async fn fetch(leader: Channel, detail: UsageDetail) -> Result<Vec<NodeUsageRepo
     Ok(all)
 }
 
-/// Builds the leader's response to a follower's usage request.
+/// Builds the Raft leader's response to a follower's request for the nodes' resource usage metrics.
 pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<NodeUsageReport> {
     cluster.with_metrics(|state, metrics, now_ms| {
         let report = |node| match request.totals_only {

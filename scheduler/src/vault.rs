@@ -41,7 +41,8 @@ pub enum VaultError {
         "this scheduler has no encryption key for secrets; put the cluster's secrets.key next to its key.pem and restart it (see docs/secrets.md)"
     )]
     NoKey,
-    /// The value at this path can't be decrypted with this scheduler's key.
+    /// The secret value at this path (such as `secret/shop/password`) can't be decrypted with this
+    /// scheduler's key.
     #[error(
         "failed to decrypt {0} with this scheduler's secrets.key; restore the key that encrypted it, or set the value again"
     )]
@@ -55,7 +56,8 @@ impl From<VaultError> for Status {
 }
 
 impl Vault {
-    /// Loads the key from `file`. If the file is missing or empty, all encryption and decryption fails.
+    /// Loads the encryption key for secrets from `file`. If the file is missing or empty, all encryption and
+    /// decryption fails.
     ///
     /// # Errors
     /// Fails if the file is unreadable or the key is too short.
@@ -80,7 +82,7 @@ impl Vault {
         Ok(Vault(Some(Arc::new(Keys { cipher: LessSafeKey::new(cipher), nonces, id }))))
     }
 
-    /// Returns a non-secret identifier of the key, or zero if there is no key.
+    /// Returns a non-secret identifier of the encryption key for secrets, or zero if there is no key.
     pub fn key_id(&self) -> u64 {
         self.0.as_ref().map_or(0, |keys| keys.id)
     }

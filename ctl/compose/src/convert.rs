@@ -1,5 +1,5 @@
-//! Converts the merged Compose tree to manifests. `keys` lists the known keys; each other module converts one
-//! topic.
+//! Converts the YAML tree of the merged Compose files to Dray manifests. The `keys` module lists the known
+//! Compose keys; each other module converts one topic.
 //!
 //! Value ranges aren't validated here. The generated manifests go through normal manifest validation, and
 //! each field records its source location.
@@ -25,10 +25,11 @@ use objects::DataKind;
 use services::Service;
 use std::collections::BTreeMap;
 
-/// Maximum length of an object name.
+/// Maximum length of the name of a cluster object, such as a workload, secret or config.
 const NAME_MAX: usize = 52;
 
-/// State shared by all conversion steps: the input, and the diagnostics, objects and builds collected so far.
+/// State shared by all Compose conversion steps: the merged Compose files, and the diagnostics, secrets,
+/// configs and image builds collected so far.
 struct Context<'a> {
     merged: &'a MergedProject,
     report: &'a mut Diagnostics,
@@ -36,7 +37,7 @@ struct Context<'a> {
     builds: Vec<ImageBuild>,
 }
 
-/// Converts some keys of a service into fields of a manifest fragment.
+/// Converts some keys of a Compose service into fields of a manifest fragment.
 type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
 pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Project {
@@ -62,7 +63,7 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
     }
 }
 
-/// Returns the workloads to apply, and the names of the workloads that belong to inactive profiles.
+/// Returns the workloads to apply, and the names of the workloads that belong to inactive Compose profiles.
 fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
@@ -103,9 +104,9 @@ fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
     Ok(())
 }
 
-/// Sorts workloads by the number of health or completion waits that precede them, fewest first. A service may
-/// need an undeclared dependency to become healthy. The sort is stable, so each workload stays after its
-/// dependencies.
+/// Sorts workloads so that those with the fewest `service_healthy` or `service_completed_successfully` waits
+/// in their dependency chain start first. Otherwise a wait could block on a service that needs an undeclared
+/// dependency that hasn't started yet. The sort is stable, so each workload stays after its dependencies.
 fn sort_by_waits(workloads: &mut [Workload]) {
     let mut waits = BTreeMap::<String, usize>::new();
     for Workload { manifest, depends_on } in workloads.iter() {
@@ -147,7 +148,8 @@ fn manifest(
     Manifest(manifest)
 }
 
-/// Adds a group's containers to its spec. The main container starts last, so it names the sidecars that anybody waits for.
+/// Adds the containers of a group of Compose services to its workload spec. The main container starts last,
+/// so its `dependsOn` lists every sidecar that another service waits for.
 fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&Service<'_>, Node)>) {
     let (init, mut others): (Vec<_>, Vec<_>) =
         containers.into_iter().partition(|(service, _)| group.is_init(service));
@@ -169,7 +171,7 @@ fn document(origin: &Node, kind: &str, name: &str) -> Node {
 }
 
 impl<'a> Context<'a> {
-    /// Runs every conversion step on a service, recording errors instead of stopping at the first.
+    /// Runs every conversion step on a Compose service, recording errors instead of stopping at the first.
     fn run(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
         for step in steps {
@@ -179,12 +181,12 @@ impl<'a> Context<'a> {
         fields
     }
 
-    /// Returns the cluster-wide name of a project resource: `PROJECT-NAME`, sanitized.
+    /// Returns the cluster-wide name of a Compose project's resource: `PROJECT-NAME`, sanitized.
     fn qualified_name(&self, own: &str) -> String {
         sanitize_name(&format!("{}-{own}", self.merged.name))
     }
 
-    /// Looks up the top-level definition of a volume, network, secret or config.
+    /// Looks up the top-level definition of a volume, network, secret or config in the Compose file.
     fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
         all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
@@ -194,7 +196,8 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Whether a top-level definition is marked `external`, i.e. created outside the project.
+/// Whether a Compose volume, network, secret or config is marked `external`, i.e. created outside the
+/// project.
 fn is_external(definition: &Node) -> Result<bool> {
     Ok(definition.find("external.name").is_some() || definition.is_on("external")?)
 }

@@ -31,12 +31,13 @@ pub const PROJECT_LABEL: &str = "compose";
 /// Environment variables, by name.
 pub type Variables = BTreeMap<String, String>;
 
-/// Conversion options from the command line and the environment.
+/// Options for converting Compose files to manifests, from the command line and the environment.
 #[derive(Debug, Clone, Default)]
 pub struct ComposeOptions {
-    /// Overrides the project name derived from the files and their directory.
+    /// Overrides the Compose project name, which is otherwise derived from the Compose files and their
+    /// directory.
     pub name: Option<String>,
-    /// Profiles to enable. `*` enables all profiles.
+    /// Compose profiles to enable. `*` enables all profiles.
     pub profiles: Vec<String>,
     /// Env files to read instead of `.env`.
     pub env_files: Vec<PathBuf>,
@@ -47,7 +48,7 @@ pub struct ComposeOptions {
 /// A converted Compose project: the manifests to apply and the images to build.
 #[derive(Debug)]
 pub struct Project {
-    /// The project name, which prefixes the names of all its objects.
+    /// The Compose project's name, which prefixes the names of all its workloads, secrets and configs.
     pub name: String,
     /// The Secrets that the workloads use.
     pub secrets: Vec<Manifest>,
@@ -55,11 +56,11 @@ pub struct Project {
     pub configs: Vec<Manifest>,
     /// The workloads, in dependency order.
     pub workloads: Vec<Workload>,
-    /// Names of the workloads that belong only to inactive profiles.
+    /// Names of the workloads that belong only to inactive Compose profiles.
     pub inactive: Vec<String>,
-    /// The images to build before the workloads are applied.
+    /// The container images to build before the workloads are applied.
     pub builds: Vec<ImageBuild>,
-    /// Warnings about settings that are ignored or behave differently than in Docker.
+    /// Warnings about Compose settings that are ignored or behave differently than in Docker.
     pub warnings: Vec<Diagnostic>,
 }
 
@@ -71,13 +72,14 @@ pub struct Workload {
     pub depends_on: Vec<WorkloadDependency>,
 }
 
-/// A dependency on another workload, converted from `depends_on`.
+/// A dependency on another workload, converted from Compose's `depends_on`.
 #[derive(Debug, Clone)]
 pub struct WorkloadDependency {
     /// The workload to wait for.
     pub workload: String,
     pub condition: DependencyCondition,
-    /// Whether it is an error if the condition cannot be met.
+    /// Whether it is an error if the dependency never reaches the awaited state (Compose's
+    /// `depends_on.required`).
     pub required: bool,
 }
 
@@ -92,10 +94,10 @@ pub enum DependencyCondition {
     Completed,
 }
 
-/// An image to build, from a service's `build` section.
+/// A container image to build, from a Compose service's `build` section.
 #[derive(Debug, Clone)]
 pub struct ImageBuild {
-    /// The image name that the manifests reference.
+    /// The name to give the built container image, which the generated manifests reference.
     pub image: String,
     /// The build context directory.
     pub context: PathBuf,
@@ -105,15 +107,15 @@ pub struct ImageBuild {
     pub inline: Option<String>,
     /// Build arguments (`ARG` values).
     pub args: Variables,
-    /// The stage to build.
+    /// The stage of a multi-stage Dockerfile to build.
     pub target: Option<String>,
-    /// Whether to build even if the cluster already has the image.
+    /// Whether to build the container image even if the cluster already has it.
     pub always: bool,
     /// Location of the `build` key in the Compose file.
     pub location: SourceLocation,
 }
 
-/// A generated manifest document, serializable with serde.
+/// A Dray manifest generated from Compose files, serializable with serde.
 #[derive(Clone, serde::Serialize)]
 #[serde(transparent)]
 pub struct Manifest(Node);
@@ -144,13 +146,14 @@ impl Manifest {
 }
 
 impl std::fmt::Debug for Manifest {
-    /// Prints only the name, because the contents may be secret.
+    /// Prints only the manifest's name, because its contents may be secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name())
     }
 }
 
-/// Merges Compose files, given as path and contents, and converts them. Later files override earlier ones.
+/// Merges Compose files, given as path and contents, and converts them to Dray manifests. Later files
+/// override earlier ones.
 ///
 /// # Errors
 /// Returns a diagnostic for every invalid or unsupported setting.

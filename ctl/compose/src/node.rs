@@ -6,16 +6,16 @@ use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-/// A parsed Compose file or env file.
+/// The name and directory of a Compose file or env file, for error messages and for resolving relative paths.
 #[derive(Debug, Default)]
 pub struct ComposeFile {
-    /// The path as shown in messages.
+    /// The file's path as shown in error messages and warnings.
     pub name: String,
     /// The absolute directory against which the file's relative paths are resolved.
     pub(crate) dir: PathBuf,
 }
 
-/// The location of a value in a source file.
+/// The location of a value in a Compose file or env file.
 #[derive(Debug, Clone, Default)]
 pub struct SourceLocation {
     pub file: Arc<ComposeFile>,
@@ -23,14 +23,15 @@ pub struct SourceLocation {
     pub line: usize,
     /// 1-based column number.
     pub column: usize,
-    /// Path of the value within the document, such as `services.web.ports[0]`.
+    /// Path of the value within the YAML document, such as `services.web.ports[0]`.
     pub field: String,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
-    /// Location of the value's key, if it has one.
+    /// Where this YAML value is in its source file. For a value in a mapping, this is the position of its
+    /// key.
     pub(crate) location: SourceLocation,
     pub(crate) merging: MergeMode,
 }
@@ -40,20 +41,20 @@ pub(crate) enum Value {
     #[default]
     Null,
     Text(String),
-    /// An unquoted scalar: a number, a boolean or a string.
+    /// An unquoted YAML scalar: a number, a boolean or a string.
     Plain(String),
     List(Vec<Node>),
     Map(Vec<(String, Node)>),
 }
 
-/// How a value is merged with the value that an earlier file has for the same key.
+/// How a YAML value is merged with the value that an earlier Compose file has for the same key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MergeMode {
     #[default]
     Merge,
-    /// `!override`: replaces the earlier value.
+    /// The YAML tag `!override`: replaces the value from an earlier Compose file.
     Override,
-    /// `!reset`: removes the earlier value.
+    /// The YAML tag `!reset`: removes the value from an earlier Compose file.
     Reset,
 }
 
@@ -81,7 +82,7 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// Read accessors.
+/// Methods that read a YAML node.
 impl Node {
     pub(crate) fn diagnostic(&self, text: impl Into<String>) -> Diagnostic {
         self.location.diagnostic(text)
@@ -91,7 +92,7 @@ impl Node {
         matches!(self.value, Value::Null)
     }
 
-    /// Returns the value of a key, even if it is null.
+    /// Returns the value of a key in this YAML mapping, even if the value is null.
     pub(crate) fn get(&self, key: &str) -> Option<&Node> {
         self.entries().ok()?.iter().find(|(name, _)| name == key).map(|(_, node)| node)
     }
@@ -152,7 +153,7 @@ impl Node {
         self.text()?.parse().map_err(|_| self.diagnostic("expected a non-negative integer"))
     }
 
-    /// Parses an enum value by looking it up in `table`.
+    /// Parses this YAML scalar as an enum value by looking it up in `table`.
     pub(crate) fn choice<T: Copy>(&self, table: &[(&str, T)]) -> Result<T> {
         let word = self.text()?;
         let found = table.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning);
@@ -160,7 +161,8 @@ impl Node {
         found.ok_or_else(|| self.diagnostic(format!("unknown value {word:?}{}", suggestion(word, known))))
     }
 
-    /// Resolves the value to an absolute path, expanding `~` to the user's home directory.
+    /// Resolves this YAML scalar to an absolute path, relative to its Compose file's directory. `~` expands
+    /// to the user's home directory.
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = Path::new(self.text()?);
         let at_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
@@ -184,7 +186,7 @@ impl Node {
     }
 }
 
-/// Constructors and mutators. A node derived from another inherits its source location.
+/// Methods that build and modify YAML nodes. A node derived from another inherits its source location.
 impl Node {
     pub(crate) fn with(&self, value: Value) -> Node {
         Node { value, location: self.location.clone(), merging: MergeMode::Merge }
@@ -208,7 +210,7 @@ impl Node {
         ))
     }
 
-    /// Sets the value at a dotted path.
+    /// Sets the YAML value at a dotted path such as `a.b.c`.
     pub(crate) fn set(&mut self, path: &str, node: Node) {
         *self.slot_at(path) = node;
     }
@@ -226,7 +228,8 @@ impl Node {
         path.split('.').fold(self, Node::slot)
     }
 
-    /// Returns the value of a key for modification, inserting null if the key is missing.
+    /// Returns a mutable reference to the value of a key in this YAML mapping, inserting null if the key is
+    /// missing.
     pub(crate) fn slot(&mut self, key: &str) -> &mut Node {
         let null = self.with(Value::Null);
         if !matches!(self.value, Value::Map(_)) {
@@ -256,7 +259,7 @@ impl Node {
 }
 
 impl PartialEq for Node {
-    /// Compares values, ignoring source location and quoting.
+    /// Compares YAML values, ignoring source location and quoting.
     fn eq(&self, other: &Node) -> bool {
         match (&self.value, &other.value) {
             (Value::Null, Value::Null) => true,
@@ -302,7 +305,7 @@ pub(crate) fn display_path(path: &Path) -> String {
     path.strip_prefix(here).unwrap_or(path).display().to_string()
 }
 
-/// The result of a conversion step that stops at its first error.
+/// The result of a step of the Compose conversion that stops at its first error.
 pub(crate) type Result<T = ()> = std::result::Result<T, Diagnostic>;
 
 /// An error or warning about a location in a Compose file.
@@ -319,7 +322,8 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Returns a message suffix that suggests the closest known name, or lists the known names if there are few.
+/// Returns a suffix for an error about an unknown name. It suggests the closest known name, or lists the
+/// known names if there are few.
 pub(crate) fn suggestion<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
     let known: Vec<&str> = known.into_iter().collect();
     let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();

@@ -26,7 +26,7 @@ const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// The result of merging all Compose files of a project.
 pub(crate) struct MergedProject {
-    /// The project directory, with symlinks resolved.
+    /// The Compose project's directory, with symlinks resolved.
     pub(crate) dir: PathBuf,
     pub(crate) name: String,
     pub(crate) root: Node,
@@ -94,7 +94,8 @@ pub(crate) fn project(
     })
 }
 
-/// Reads a file of at most `most` bytes. Errors are reported at `named_at`, where the file is referenced.
+/// Reads a file of at most `max_bytes` bytes. Errors are reported at `named_at`, the place in the Compose
+/// file that references it.
 pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read =
@@ -106,7 +107,8 @@ pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) ->
     Ok(bytes)
 }
 
-/// Reads a UTF-8 text file. Errors are reported at `named_at`, where the file is referenced.
+/// Reads a UTF-8 text file. Errors are reported at `named_at`, the place in the Compose file that references
+/// it.
 pub(crate) fn text(path: &Path, named_at: &SourceLocation) -> Result<String> {
     let text = String::from_utf8(bytes(path, TEXT_BYTES_MAX, named_at)?);
     let text = text.map_err(|_| named_at.diagnostic(format!("{} is not valid UTF-8", display_path(path))))?;
@@ -140,7 +142,7 @@ fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variab
 struct Reader<'a> {
     variables: &'a Variables,
     report: &'a mut Diagnostics,
-    /// Current `include` nesting depth.
+    /// Current nesting depth of Compose `include` entries.
     includes: usize,
 }
 
@@ -180,7 +182,7 @@ impl Reader<'_> {
         Ok(root)
     }
 
-    /// Reads one service of a document and resolves its `extends` chain.
+    /// Reads one service of a Compose document and resolves its `extends` chain.
     fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
         let mut service = written.clone();
         variables::interpolate(&mut service, self.variables, self.report);
@@ -208,8 +210,8 @@ impl Reader<'_> {
         Ok(base)
     }
 
-    /// Fills in the caller's values for environment variables and build arguments that are listed without a
-    /// value.
+    /// Fills in a Compose service's environment variables and build arguments that are listed without a
+    /// value, from the user's environment or `.env`.
     fn inherit_variables(&self, service: &mut Node) {
         for path in ["environment", "build.args"] {
             if service.find(path).is_some()
@@ -222,8 +224,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the project referenced by an `include` entry. An included project has its own directory and
-    /// `.env`.
+    /// Reads the Compose project referenced by an `include` entry. An included project has its own directory
+    /// and `.env`.
     fn included(&mut self, entry: &Node) -> Result<Node> {
         if self.includes == NESTING_DEPTH_MAX {
             return Err(entry.diagnostic("files include each other in a cycle"));

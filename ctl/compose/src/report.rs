@@ -2,7 +2,7 @@
 
 use crate::node::{Diagnostic, Node, Result};
 
-/// The errors and warnings collected so far.
+/// The errors and warnings collected so far while reading and converting Compose files.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     problems: Vec<Diagnostic>,
@@ -27,8 +27,8 @@ impl Diagnostics {
         self.problems.is_empty()
     }
 
-    /// Returns the errors and the warnings, sorted by location. Duplicates from a line that several services
-    /// share are removed.
+    /// Returns the errors and the warnings, sorted by location in the Compose files. Duplicates, which arise
+    /// when several services share one line, are removed.
     pub(crate) fn finish(mut self) -> (Vec<Diagnostic>, Vec<Diagnostic>) {
         let key = |Diagnostic { location, text }: &Diagnostic| {
             (location.file.name.clone(), location.line, location.column, text.clone())

@@ -12,12 +12,13 @@ pub struct Binaries {
     pub agent: PathBuf,
     /// The path of `clusterctl`.
     pub clusterctl: PathBuf,
-    /// The path of `dray-hollow`. The file may be missing; only hollow nodes need it.
+    /// The path of `dray-hollow`, which simulates nodes for scalability tests. The file may be missing; only
+    /// clusters with such nodes need it.
     pub hollow: PathBuf,
 }
 
 impl Binaries {
-    /// Locates the binaries in the directory of the current executable.
+    /// Locates the scheduler, node agent and other Dray binaries in the directory of the current executable.
     pub fn next_to_current_exe() -> Result<Self> {
         let this = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = this.parent().context("the current executable has no parent directory")?;

@@ -18,9 +18,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The location of a local cluster's cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CgroupLocation {
-    /// The cgroup path as written in the agents' configuration.
+    /// The cgroup path as written in the node agents' configuration files.
     pub(crate) configured: String,
-    /// The cgroup's directory in each hierarchy.
+    /// The cgroup's directory in each mounted cgroup hierarchy (only one on cgroup v2).
     pub(crate) dirs: Vec<PathBuf>,
 }
 
@@ -42,7 +42,8 @@ pub(crate) fn locate(name: &str) -> Result<CgroupLocation> {
     })
 }
 
-/// Gives all containers together a quarter of an agent's CPU weight, as the systemd units do. The agents create the cgroup.
+/// Sets the CPU weight of the parent cgroup of all containers to a quarter of a node agent's, as Dray's
+/// systemd units do. The agents must have created the cgroup already.
 pub(crate) fn lower_cpu_weight(dirs: &[PathBuf]) -> Result<()> {
     let files = |dir: &PathBuf| [(dir.join("cpu.shares"), "256"), (dir.join("cpu.weight"), "25")];
     for (file, weight) in dirs.iter().flat_map(files).filter(|(file, _)| file.exists()) {

@@ -1,4 +1,4 @@
-//! Renders the TOML configuration files of schedulers and agents. Does no I/O.
+//! Renders the TOML configuration files of a local cluster's schedulers and node agents. Does no I/O.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -24,11 +24,12 @@ pub(crate) struct ClusterSettings {
     pub(crate) cpu: String,
     /// Memory capacity of each node.
     pub(crate) memory: String,
-    /// Parent of the nodes' cgroups, as written in the agents' configuration.
+    /// Parent of the nodes' cgroups, as written in the node agents' configuration files.
     pub(crate) cgroup: String,
 }
 
-/// Renders a member's configuration file, or returns `None` if the member runs no daemon.
+/// Renders the configuration file of the daemon on one member (simulated machine) of a local cluster, or
+/// returns `None` if the member runs no daemon.
 pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings) -> Option<String> {
     match member.role {
         Role::Scheduler => Some(scheduler(layout, member, choices)),
@@ -37,7 +38,7 @@ pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings)
     }
 }
 
-/// Renders the configuration file of `dray-hollow`.
+/// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability tests.
 fn hollow(layout: &Layout, count: u32) -> String {
     let mut text = String::new();
     line(&mut text, "schedulers", &schedulers(layout));
@@ -72,8 +73,9 @@ fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> Stri
     text
 }
 
-/// Returns the `timing` settings of a new cluster: the user's overrides, plus a longer heartbeat interval if
-/// there are hollow nodes. Thousands of heartbeats per second would starve the schedulers of CPU.
+/// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a longer
+/// heartbeat interval if there are hollow (simulated) nodes. Otherwise thousands of heartbeats per second
+/// would starve the schedulers of CPU.
 pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)> {
     let has_own =
         chosen.iter().any(|(key, _)| ["heartbeat_ms", "lease_ms", "loss_ms"].contains(&key.as_str()));

@@ -19,32 +19,35 @@ use super::state::{ClusterRecord, lock, lock_file};
 use super::{cgroup, namespaces, owner};
 use crate::layout::record_file;
 
-/// Grace period for a daemon to exit when the cluster's data is kept.
+/// Grace period for a scheduler or node agent to exit when a local cluster is stopped with its data kept.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to keep when a local cluster is torn down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retain {
-    /// Remove everything.
+    /// Remove everything, including the local cluster's data.
     Nothing,
-    /// Keep data, certificates and logs for the next `up`.
+    /// Keep data, certificates and logs for the next `clusterctl local up`.
     Data,
 }
 
 /// The resources of a local cluster that currently exist on the host.
 #[derive(Debug, Default)]
 struct HostResources {
-    /// The members' directories and the directory of mount namespace pins.
+    /// The directories of the local cluster's members (simulated machines), and the directory of the bind
+    /// mounts that keep their mount namespaces alive.
     dirs: Vec<PathBuf>,
-    /// The bind mounts that pin the cluster's network and mount namespaces.
+    /// The bind mounts that keep the local cluster's network and mount namespaces alive.
     pins: Vec<PathBuf>,
-    /// The directories of the cluster's container cgroup, one per hierarchy.
+    /// The directories of the parent cgroup of the local cluster's containers, one per cgroup hierarchy.
     cgroups: Vec<PathBuf>,
-    /// The marker file that claims the cluster's host-wide names; see [`owner`].
+    /// The marker file that reserves the local cluster's network namespace and cgroup names on this host; see
+    /// [`owner`].
     mark: Option<PathBuf>,
 }
 
-/// Tears down the cluster in `dir`, if there is one. Calls `say` with a description of each step.
+/// Tears down the local cluster in `dir`, if there is one. Calls `on_progress` with a description of each
+/// step.
 pub fn tear_down(dir: &Path, leave: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
     let resources = HostResources::find(dir)?;
@@ -71,8 +74,8 @@ pub fn tear_down(dir: &Path, leave: Retain, on_progress: &mut dyn FnMut(String))
 }
 
 impl HostResources {
-    /// Discovers the resources of the cluster in `dir`. If `dir` has no cluster record, none of its contents
-    /// count as the cluster's.
+    /// Discovers the host resources of the local cluster in `dir`. If `dir` lacks the file that describes a
+    /// cluster, none of its contents count as the cluster's.
     fn find(dir: &Path) -> Result<Self> {
         let mut resources = Self::default();
         if record_file(dir).exists() {
@@ -93,7 +96,8 @@ impl HostResources {
     }
 }
 
-/// Stops the daemons that have a process record: gracefully if the data is kept, otherwise with SIGKILL.
+/// Stops the local cluster's daemons that are recorded in a `process.json` file: gracefully if the cluster's
+/// data is kept, otherwise with SIGKILL.
 fn stop_recorded(resources: &HostResources, leave: Retain) -> Result<()> {
     let records = resources.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
@@ -103,8 +107,8 @@ fn stop_recorded(resources: &HostResources, leave: Retain) -> Result<()> {
     }
 }
 
-/// Kills all processes in the cluster's namespaces: shims, shells and unrecorded daemons. Repeats until none
-/// is left, because a process may fork while being killed.
+/// Kills all processes in the local cluster's namespaces: container shims, shells, and daemons whose PID
+/// wasn't recorded. Repeats until none is left, because a process may fork while being killed.
 fn kill_members(resources: &HostResources) -> Result<()> {
     loop {
         let members = process::members_of(&resources.pins)?;
@@ -135,7 +139,7 @@ fn remove_files(dir: &Path, resources: &HostResources, leave: Retain) -> Result<
     Ok(())
 }
 
-/// Returns the paths to delete from a cluster's directory.
+/// Returns the paths to delete from a local cluster's directory when the cluster is torn down.
 fn files_of(dir: &Path, resources: &HostResources, leave: Retain) -> Vec<PathBuf> {
     match leave {
         Retain::Data => {

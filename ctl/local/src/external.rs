@@ -28,19 +28,21 @@ use super::namespaces;
 use super::process::{self, Daemon, Process};
 use crate::binaries::Binaries;
 
-/// The directories that hold the process records of pasta and the port forwarder.
+/// The subdirectories of a local cluster's directory that hold the PID files (`process.json`) of pasta, which
+/// provides outbound networking, and of the port forwarder.
 pub(crate) const HELPER_DIRS: [&str; 2] = ["outside", "ports"];
 
-/// The fabric namespace's address, which is the default gateway of all members.
+/// The default gateway of a local cluster's simulated machines. It is in the network namespace of the bridge
+/// that connects them.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
-/// The address at which pasta forwards the nodes' DNS queries to the host's resolver.
+/// The address at which pasta (user-mode networking) forwards the nodes' DNS queries to the host's resolver.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 
-/// How long to wait for pasta to set up its network interface.
+/// How long to wait for pasta (user-mode networking) to set up its network interface.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects a cluster to the host's network. Idempotent.
+/// Connects a local cluster to the host's network. Idempotent.
 pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
     let fabric = namespaces::ensure_netns(&layout.fabric())?;
     start_pasta(layout, &fabric)?;
@@ -70,7 +72,8 @@ fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> R
     process::start(&Daemon { program, arguments, log: &log })?.store(&record)
 }
 
-/// Starts pasta and waits until the fabric namespace has a default route.
+/// Starts pasta (user-mode networking) in `fabric`, the network namespace of the local cluster's bridge, and
+/// waits until that namespace has a default route.
 fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
     let (pin, resolver) = (layout.fabric(), RESOLVER.to_string());
     let options =
@@ -103,7 +106,7 @@ fn has_default_route() -> bool {
 }
 
 /// Enables IP forwarding in the calling thread's network namespace, and masquerades traffic that leaves the
-/// underlay.
+/// local cluster's network.
 fn enable_nat() -> Result<()> {
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("failed to enable IP forwarding")?;
     let rules = format!(
@@ -120,8 +123,8 @@ fn enable_nat() -> Result<()> {
     }
 }
 
-/// Mounts a replacement `resolv.conf` in the calling thread's mount namespace, because the host's resolver
-/// may be on the host's loopback.
+/// Mounts a replacement `resolv.conf` in the calling thread's mount namespace. The host's file may name a
+/// resolver on the host's loopback, which other network namespaces can't reach.
 fn replace_resolvers(layout: &Layout) -> Result<()> {
     let file = layout.dir.join(HELPER_DIRS[0]).join("resolv.conf");
     fs::write(&file, format!("nameserver {RESOLVER}\n"))

@@ -20,13 +20,13 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for new schedulers to start and accept the bootstrap request.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Interval between health checks of all members.
+/// Polling interval while waiting for a local cluster's schedulers and nodes to become healthy.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of log lines shown when a daemon has exited.
 const LOG_TAIL_LINES: usize = 15;
 
-/// The health of a member of a local cluster.
+/// The health of a member (simulated machine) of a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
     /// A scheduler that is the Raft leader.
@@ -35,16 +35,16 @@ pub enum Health {
     Follower,
     /// A node that the schedulers report as ready.
     Ready,
-    /// The member's daemon is running but not ready.
+    /// The scheduler or node agent is running but not ready.
     NotReady,
-    /// The member's daemon is not running.
+    /// The scheduler or node agent is not running.
     Dead,
-    /// The member has no daemon.
+    /// Not applicable: the simulated machine runs neither a scheduler nor a node agent.
     None,
 }
 
 impl Health {
-    /// Whether the member is ready or has no daemon to check.
+    /// Whether this member of a local cluster is ready, or has no daemon to check.
     pub fn is_healthy(self) -> bool {
         match self {
             Self::Leader | Self::Follower | Self::Ready | Self::None => true,
@@ -52,7 +52,7 @@ impl Health {
         }
     }
 
-    /// Returns the label used in both human-readable and machine-readable output.
+    /// Returns the name of this health state, for both human-readable and machine-readable output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -74,14 +74,14 @@ struct SchedulerResponses {
     nodes: Vec<String>,
 }
 
-/// Checks the health of every member once.
+/// Checks the health of every member (simulated machine) of a local cluster once.
 pub(crate) async fn check_all(layout: &Layout) -> BTreeMap<Member, Health> {
     let responses = query_all(layout).await;
     layout.members().into_iter().map(|member| (member, health(layout, member, &responses))).collect()
 }
 
-/// Waits until all members are healthy. Fails if a daemon exits or the timeout expires. Calls `say` with the
-/// members that aren't ready yet.
+/// Waits until all schedulers and nodes of a local cluster are healthy. Fails if one of their daemons exits
+/// or the timeout expires. Calls `on_progress` with the names of those that aren't ready yet.
 pub(crate) async fn wait(
     layout: &Layout,
     timeout: Duration,

@@ -18,19 +18,21 @@ pub const DEFAULT_DIR: &str = "/var/lib/dray/local";
 /// The CIDR for task IP addresses. Matches the schedulers' default.
 pub(crate) const CLUSTER_CIDR: &str = "10.88.0.0/16";
 
-/// Directory of network namespace pins (bind mounts), shared with `ip netns`.
+/// Directory of the bind mounts that keep named network namespaces alive, shared with `ip netns`.
 pub(crate) const NETNS_DIR: &str = "/run/netns";
 
-/// Directory of the ownership markers of local clusters; see [`super::owner`].
+/// Directory of the symlinks that record which local cluster owns which namespace and cgroup names; see
+/// [`super::owner`].
 const OWNERS_DIR: &str = "/run/dray-local";
 
-/// The `run_dir` of a node. It is on a tmpfs in the node's own mount namespace.
+/// The runtime directory (`run_dir`) of each node agent in a local cluster. It is on a tmpfs in the node's
+/// own mount namespace.
 pub(crate) const RUN_DIR: &str = "/run/dray";
 
-/// The name of the namespace with the bridge that connects all members.
+/// The name of the network namespace with the bridge that connects all simulated machines of a local cluster.
 const FABRIC: &str = "fabric";
 
-/// Prefix length of the underlay network that connects the members.
+/// Prefix length of the underlay network that connects a local cluster's simulated machines.
 pub(crate) const UNDERLAY_PREFIX: u8 = 24;
 
 /// Maximum number of schedulers in a local cluster.
@@ -52,14 +54,14 @@ pub struct Layout {
     pub nodes: u8,
 }
 
-/// The role of a member of a local cluster.
+/// What a member (simulated machine) of a local cluster runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// The member runs a scheduler.
+    /// The simulated machine runs a scheduler.
     Scheduler,
-    /// The member runs a node agent.
+    /// The simulated machine runs a node agent.
     Node,
-    /// The member runs no daemon. Tests use it to run clients outside the cluster.
+    /// The simulated machine runs no daemon. Tests use it to run clients outside the cluster.
     Client,
 }
 
@@ -67,12 +69,12 @@ pub enum Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
     pub role: Role,
-    /// The member's 1-based index among members with the same role.
+    /// The 1-based index among the local cluster's machines with the same role: the 2 in `node-2`.
     pub number: u8,
 }
 
 impl fmt::Display for Member {
-    /// Formats the member's name, as used in `clusterctl local exec NAME`.
+    /// Formats the simulated machine's name, such as `node-2`, as used in `clusterctl local exec NAME`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.role {
             Role::Scheduler => write!(f, "scheduler-{}", self.number),
@@ -83,7 +85,7 @@ impl fmt::Display for Member {
 }
 
 impl Member {
-    /// Parses a member name such as `node-2`. Doesn't check that the member exists.
+    /// Parses the name of a local cluster's member, such as `node-2`. Doesn't check that the member exists.
     pub fn parse(name: &str) -> Option<Self> {
         let (role, number) = match name.split_once('-') {
             Some(("scheduler", number)) => (Role::Scheduler, number.parse().ok()?),
@@ -104,12 +106,12 @@ impl Member {
         Self { role: Role::Node, number }
     }
 
-    /// Whether the member runs a scheduler or an agent.
+    /// Whether this member of a local cluster runs a scheduler or a node agent.
     pub fn has_process(self) -> bool {
         self.role != Role::Client
     }
 
-    /// The member's IP address on the underlay network.
+    /// This simulated machine's IP address on the network that connects the local cluster's machines.
     pub fn underlay(self) -> Ipv4Addr {
         let host = match self.role {
             Role::Scheduler => self.number,
@@ -119,7 +121,7 @@ impl Member {
         Ipv4Addr::new(10, 77, 0, host)
     }
 
-    /// The address and port that the member's daemon listens on.
+    /// The address and port that this simulated machine's scheduler or node agent listens on.
     pub fn listen(self) -> SocketAddrV4 {
         let port = match self.role {
             Role::Scheduler => 7000,
@@ -130,7 +132,8 @@ impl Member {
 }
 
 impl Layout {
-    /// Returns all members in start order.
+    /// Returns all members (simulated machines) of the local cluster in start order: schedulers, nodes,
+    /// client.
     pub fn members(&self) -> Vec<Member> {
         let schedulers = (1..=self.schedulers).map(Member::scheduler);
         let nodes = (1..=self.nodes).map(Member::node);
@@ -138,12 +141,12 @@ impl Layout {
         schedulers.chain(nodes).chain([client]).collect()
     }
 
-    /// The directory that holds a member's configuration, certificates and data.
+    /// The directory that holds the configuration, certificates and data of one member of the local cluster.
     pub fn member_dir(&self, member: Member) -> PathBuf {
         self.dir.join(member.to_string())
     }
 
-    /// The `data_dir` of a member's daemon.
+    /// The `data_dir` of a scheduler or node agent of the local cluster.
     pub fn data_dir(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("data")
     }
@@ -153,43 +156,45 @@ impl Layout {
         self.member_dir(member).join(SOCKET)
     }
 
-    /// The configuration file of a member.
+    /// The configuration file of a scheduler or node agent of the local cluster.
     pub fn config(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("config.toml")
     }
 
-    /// The file that records the PID of a member's daemon.
+    /// The file that records the PID of a scheduler or node agent of the local cluster.
     pub(crate) fn process_record(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("process.json")
     }
 
-    /// The log file of a member's daemon.
+    /// The log file of a scheduler or node agent of the local cluster.
     pub fn log(&self, member: Member) -> PathBuf {
         self.dir.join("logs").join(format!("{member}.log"))
     }
 
-    /// The directory of bind mounts that pin the nodes' mount namespaces.
+    /// The directory of the bind mounts that keep the nodes' mount namespaces alive.
     pub(crate) fn pins(&self) -> PathBuf {
         pins_dir(&self.dir)
     }
 
-    /// The bind mount that pins a node's mount namespace.
+    /// The path of the bind mount that keeps a node's mount namespace alive.
     pub(crate) fn mount_pin(&self, member: Member) -> PathBuf {
         self.pins().join(format!("{member}.mnt"))
     }
 
-    /// The bind mount that pins a member's network namespace, usable with `nsenter --net` and `ip netns`.
+    /// The path of the bind mount that keeps a simulated machine's network namespace alive, usable with
+    /// `nsenter --net` and `ip netns`.
     pub fn netns(&self, member: Member) -> PathBuf {
         self.netns_of(&member.to_string())
     }
 
-    /// The bind mount that pins the fabric network namespace, whose bridge connects all members.
+    /// The path of the bind mount for the network namespace whose bridge connects all simulated machines of
+    /// the local cluster.
     pub(crate) fn fabric(&self) -> PathBuf {
         self.netns_of(FABRIC)
     }
 
-    /// Whether a file in [`NETNS_DIR`] pins one of this cluster's namespaces, regardless of the cluster's
-    /// current size.
+    /// Whether a file in [`NETNS_DIR`] names one of this local cluster's network namespaces, regardless of
+    /// how many schedulers and nodes the cluster currently has.
     pub(crate) fn owns_netns(&self, file_name: &str) -> bool {
         let Some(name) = file_name.strip_prefix(&self.netns_prefix()) else { return false };
         name == FABRIC || Member::parse(name).is_some()
@@ -203,7 +208,8 @@ impl Layout {
         }
     }
 
-    /// The marker file that claims this cluster's host-wide names; see [`super::owner`].
+    /// The marker file that reserves this local cluster's network namespace and cgroup names on the host; see
+    /// [`super::owner`].
     pub(crate) fn owner_mark(&self) -> PathBuf {
         Path::new(OWNERS_DIR).join(self.tag().as_deref().unwrap_or("default"))
     }
@@ -219,8 +225,9 @@ impl Layout {
         }
     }
 
-    /// Returns the tag that makes this cluster's names unique: 48 bits of a hash of the directory's path. The
-    /// cluster in the default directory has no tag, to keep its names short.
+    /// Returns the tag that makes this local cluster's namespace and cgroup names unique on the host: 48 bits
+    /// of a hash of its directory's path. The cluster in the default directory has no tag, to keep its names
+    /// short.
     fn tag(&self) -> Option<String> {
         let hash = digest(&SHA256, self.dir.as_os_str().as_encoded_bytes());
         let tag = || hash.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -228,8 +235,8 @@ impl Layout {
     }
 }
 
-/// Resolves symlinks in the path of a cluster's directory, which need not exist. The cluster's names are
-/// derived from the resolved path, and the kernel lists mounts by it.
+/// Resolves symlinks in the path of a local cluster's directory, which need not exist. The cluster's
+/// namespace and cgroup names are derived from the resolved path, and the kernel lists mounts by it.
 pub(crate) fn resolve(dir: &Path) -> Result<PathBuf> {
     match (fs::canonicalize(dir), dir.parent(), dir.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
@@ -240,25 +247,27 @@ pub(crate) fn resolve(dir: &Path) -> Result<PathBuf> {
     }
 }
 
-/// Lists the member directories that exist in a cluster's directory, regardless of the cluster's recorded
-/// size.
+/// Lists the per-machine subdirectories, such as `node-2`, that exist in a local cluster's directory,
+/// regardless of the cluster's recorded size.
 pub(crate) fn member_dirs(dir: &Path) -> Result<BTreeMap<Member, PathBuf>> {
     let member = |path: &Path| Member::parse(path.file_name()?.to_str()?);
     Ok(entries(dir)?.into_iter().filter_map(|path| Some((member(&path)?, path))).collect())
 }
 
-/// The API sockets of the schedulers in a cluster's directory. The list is empty if the directory can't be read.
+/// The API sockets of the schedulers in a local cluster's directory. The list is empty if the directory can't
+/// be read.
 pub fn sockets(dir: &Path) -> Vec<PathBuf> {
     let members = member_dirs(dir).unwrap_or_default().into_values();
     members.map(|member| member.join(SOCKET)).filter(|socket| socket.exists()).collect()
 }
 
-/// The subdirectory of a cluster's directory that holds the mount namespace pins.
+/// The subdirectory of a local cluster's directory that holds the bind mounts that keep the nodes' mount
+/// namespaces alive.
 pub(crate) fn pins_dir(dir: &Path) -> PathBuf {
     dir.join("ns")
 }
 
-/// Path of the cluster record in `dir`.
+/// Path of the file that describes the local cluster in `dir` (`cluster.json`).
 pub(crate) fn record_file(dir: &Path) -> PathBuf {
     dir.join("cluster.json")
 }

@@ -49,13 +49,13 @@ use nix::sys::signal::Signal;
 use self::process::Process;
 use self::state::ClusterRecord;
 
-/// The observed state of a member of a local cluster.
+/// The observed state of a member (simulated machine) of a local cluster.
 #[derive(Debug)]
 pub struct MemberState {
     pub health: Health,
-    /// PID of the member's daemon, if it is running.
+    /// PID of the scheduler or node agent, if it is running.
     pub pid: Option<i32>,
-    /// Whether the member is connected to the underlay network.
+    /// Whether the simulated machine is connected to the local cluster's network, i.e. not partitioned.
     pub is_connected: bool,
 }
 
@@ -66,12 +66,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Opens the cluster in `dir`, or returns `None` if there is none.
+    /// Opens the local cluster in `dir`, or returns `None` if there is none.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
         Ok(ClusterRecord::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
     }
 
-    /// Starts the cluster in `dir`, creating it if needed. Calls `say` with a description of each step.
+    /// Starts the local cluster in `dir`, creating it if needed. Calls `on_progress` with a description of
+    /// each step.
     pub async fn up(
         dir: &Path,
         options: &UpOptions,
@@ -90,8 +91,8 @@ impl Cluster {
         Ok(Self { record })
     }
 
-    /// Waits until all members are healthy. Fails if a daemon exits or the timeout expires. Calls `say` with
-    /// the members that aren't ready yet.
+    /// Waits until all schedulers and nodes of the local cluster are healthy. Fails if one of their daemons
+    /// exits or the timeout expires. Calls `on_progress` with the names of those that aren't ready yet.
     pub async fn until_ready(&self, timeout: Duration, on_progress: &mut dyn FnMut(String)) -> Result<()> {
         health::wait(self.layout(), timeout, on_progress).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
@@ -102,7 +103,7 @@ impl Cluster {
         &self.record.layout
     }
 
-    /// Returns the current state of every member.
+    /// Returns the current state of every member (simulated machine) of the local cluster.
     pub async fn status(&self) -> Result<BTreeMap<Member, MemberState>> {
         // A stopped cluster has no fabric namespace, and a status check must not create one.
         let wire = match NetNs::open(&self.layout().fabric()) {
@@ -121,14 +122,15 @@ impl Cluster {
         Ok(states)
     }
 
-    /// Starts a member's daemon. Fails if it is already running.
+    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running.
     pub fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
         ensure!(member.has_process(), "{member} has no daemon");
         let started = up::start_member(self.layout(), member, binaries)?;
         started.map(drop).with_context(|| format!("{member} is already running"))
     }
 
-    /// Sends a signal to a member's daemon. For SIGKILL, also waits for the process to exit.
+    /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits for the
+    /// process to exit.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
         ensure!(member.has_process(), "{member} has no daemon");
         let process =
@@ -139,12 +141,13 @@ impl Cluster {
         }
     }
 
-    /// Partitions a member from the others. Its packets are dropped, as if its cable were unplugged.
+    /// Partitions one simulated machine from the rest of the local cluster. Its packets are dropped, as if
+    /// its cable were unplugged.
     pub async fn cut(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.cut(&member.to_string()).await?)
     }
 
-    /// Reconnects a partitioned member.
+    /// Reconnects a partitioned machine to the local cluster's network.
     pub async fn join(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.join(&member.to_string()).await?)
     }
@@ -153,7 +156,8 @@ impl Cluster {
         Ok(VirtualSwitch::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
     }
 
-    /// Runs `work` on a new thread inside a member's namespaces. Processes that `work` spawns inherit them.
+    /// Runs `work` on a new thread inside the namespaces of one of the local cluster's simulated machines.
+    /// Processes that `work` spawns inherit them.
     pub fn inside<T: Send>(&self, member: Member, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         namespaces::inside(self.layout(), member, work)
     }

@@ -23,7 +23,7 @@ use super::layout::{Layout, Member, NETNS_DIR, Role};
 /// A null argument for mount(2).
 const NONE: Option<&str> = None;
 
-/// Opens the network namespace pinned at `pin`, creating it if needed.
+/// Opens the network namespace that is bind-mounted at `pin`, creating it if needed.
 pub(crate) fn ensure_netns(pin: &Path) -> Result<NetNs> {
     let _held = lock_netns_dir()?;
     if is_mount_point(pin)? {
@@ -35,8 +35,9 @@ pub(crate) fn ensure_netns(pin: &Path) -> Result<NetNs> {
     Ok(namespace)
 }
 
-/// Removes pins, which destroys the namespaces that have no processes. If no network namespace remains, also
-/// unmounts the netns directory, which is remounted on demand. Tries every pin and returns all failures.
+/// Removes bind mounts of namespaces, which destroys those namespaces that have no processes. If no network
+/// namespace remains, also unmounts `/run/netns`, which is remounted on demand. Tries every path and returns
+/// all failures.
 pub(crate) fn remove_pins(pins: &[PathBuf]) -> Result<Vec<anyhow::Error>> {
     let _held = lock_netns_dir()?;
     let failures = pins.iter().filter_map(|pin| remove_pin(pin).err()).collect();
@@ -46,7 +47,7 @@ pub(crate) fn remove_pins(pins: &[PathBuf]) -> Result<Vec<anyhow::Error>> {
     Ok(failures)
 }
 
-/// Locks the netns directory against changes by other local clusters, blocking until it is free.
+/// Locks `/run/netns` against changes by other local clusters, blocking until the lock is free.
 fn lock_netns_dir() -> Result<Flock<File>> {
     fs::create_dir_all(NETNS_DIR).with_context(|| format!("failed to create {NETNS_DIR}"))?;
     let dir = File::open(NETNS_DIR).with_context(|| format!("failed to open {NETNS_DIR}"))?;
@@ -71,7 +72,8 @@ pub(crate) fn ensure_mount_namespace(layout: &Layout, node: Member) -> Result<()
     bind_namespace(&namespace, &pin)
 }
 
-/// Lists the existing pins of a cluster's network namespaces, regardless of the cluster's recorded size.
+/// Lists the bind mounts in `/run/netns` of a local cluster's network namespaces, regardless of the cluster's
+/// recorded size.
 pub(crate) fn find_netns(layout: &Layout) -> Result<Vec<PathBuf>> {
     let is_owned = |pin: &PathBuf| {
         pin.file_name().and_then(|name| name.to_str()).is_some_and(|name| layout.owns_netns(name))
@@ -81,7 +83,8 @@ pub(crate) fn find_netns(layout: &Layout) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Runs `work` on a new thread inside a member's namespaces. Processes that `work` spawns inherit them.
+/// Runs `work` on a new thread inside the namespaces of one of a local cluster's simulated machines.
+/// Processes that `work` spawns inherit them.
 pub(crate) fn inside<T: Send>(
     layout: &Layout,
     member: Member,
@@ -104,8 +107,8 @@ pub(crate) fn inside<T: Send>(
     })
 }
 
-/// Thaws the volumes under `dir` in the mount namespace pinned at `pin`. A killed agent may have left a
-/// volume frozen, and the kernel would never release its loop device.
+/// Thaws the volume file systems under `dir` in the mount namespace that is bind-mounted at `pin`. A killed
+/// node agent may have left a volume frozen, and the kernel would then never release its loop device.
 pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {
     if !is_mount_point(pin)? {
         return Ok(());
@@ -138,8 +141,8 @@ fn create_mount_namespace() -> Result<OwnedFd> {
     Ok(File::open("/proc/thread-self/ns/mnt")?.into())
 }
 
-/// Makes the netns directory a shared mount, as `ip netns add` does, so that a removed pin disappears from
-/// all mount namespaces.
+/// Makes `/run/netns` a shared mount, as `ip netns add` does, so that unmounting a network namespace there
+/// takes effect in all mount namespaces.
 fn ensure_netns_dir() -> Result<()> {
     let dir = Path::new(NETNS_DIR);
     let share = || mount(NONE, dir, NONE, MsFlags::MS_SHARED | MsFlags::MS_REC, NONE);
@@ -163,7 +166,7 @@ fn ensure_private_mount(dir: &Path) -> Result<()> {
         .with_context(|| format!("failed to make {} a private mount", dir.display()))
 }
 
-/// Pins an open namespace by bind-mounting it on `pin`.
+/// Keeps an open namespace alive by bind-mounting it on the path `pin`.
 fn bind_namespace(namespace: &impl AsFd, pin: &Path) -> Result<()> {
     File::create(pin).with_context(|| format!("failed to create {}", pin.display()))?;
     let source = format!("/proc/self/fd/{}", namespace.as_fd().as_raw_fd());

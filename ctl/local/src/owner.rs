@@ -1,4 +1,4 @@
-//! Tracks which local cluster owns a set of host-wide names.
+//! Tracks which local cluster owns a set of network namespace and cgroup names, which are host-wide.
 //!
 //! A local cluster creates network namespaces and cgroups outside its directory, with names derived from the
 //! directory's path. In the unlikely case that two directories yield the same names, neither cluster may
@@ -17,7 +17,8 @@ use anyhow::{Context, Result, ensure};
 use super::layout::Layout;
 use crate::layout::record_file;
 
-/// Claims the host-wide names of a cluster. Fails if a cluster in another directory owns them.
+/// Reserves a local cluster's network namespace and cgroup names on this host. Fails if a cluster in another
+/// directory owns them.
 pub(crate) fn claim(layout: &Layout) -> Result<()> {
     let mark = layout.owner_mark();
     let marks = mark.parent().unwrap_or(Path::new("/"));
@@ -37,9 +38,9 @@ pub(crate) fn claim(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Whether the cluster in `dir` owns the namespaces and cgroups named by `layout`. `layout` comes from the
-/// record in `dir`, and refers to another directory if `dir` was copied or moved after the record was
-/// written.
+/// Whether the local cluster in `dir` owns the namespaces and cgroups named by `layout`. `layout` comes from
+/// the `cluster.json` in `dir`, and refers to another directory if `dir` was copied or moved after that file
+/// was written.
 pub(crate) fn is_owner(dir: &Path, layout: &Layout) -> Result<bool> {
     Ok(match find_owner(layout)? {
         Some(owner) if owner != layout.dir => false,
@@ -52,7 +53,8 @@ pub(crate) fn is_owner(dir: &Path, layout: &Layout) -> Result<bool> {
     })
 }
 
-/// Returns the directory of the cluster that owns `layout`'s names, or `None` if they are unclaimed.
+/// Returns the directory of the local cluster that has reserved `layout`'s namespace and cgroup names, or
+/// `None` if none has.
 fn find_owner(layout: &Layout) -> Result<Option<PathBuf>> {
     let mark = layout.owner_mark();
     match fs::read_link(&mark) {

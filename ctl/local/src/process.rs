@@ -40,7 +40,8 @@ pub(crate) struct Process {
 #[derive(Debug, Serialize, Deserialize)]
 struct ProcessRecord {
     process: Process,
-    /// The path that the record was written to, used to detect copied directories.
+    /// The path that this `process.json` was originally written to, used to detect that its directory was
+    /// copied.
     file: PathBuf,
 }
 
@@ -61,7 +62,7 @@ impl Process {
         (!['Z', 'X'].contains(&stat.state)).then_some(Self { pid, started: stat.starttime })
     }
 
-    /// Returns a member's daemon process, or `None` if it isn't running.
+    /// Returns the process of a local cluster's scheduler or node agent, or `None` if it isn't running.
     pub(crate) fn of(layout: &Layout, member: Member) -> Option<Self> {
         Self::load(&layout.process_record(member)).filter(|process| process.is_alive())
     }
@@ -84,16 +85,16 @@ impl Process {
         }
     }
 
-    /// Reads a process record, or returns `None` if it is missing or invalid. A record copied from another
-    /// directory is invalid, because its process belongs to the original cluster. A record moved with its
-    /// directory stays valid.
+    /// Reads a daemon's PID and start time from a `process.json` file, or returns `None` if the file is
+    /// missing or invalid. A file copied from another directory is invalid, because its process belongs to
+    /// the original local cluster. A file moved with its directory stays valid.
     pub(crate) fn load(file: &Path) -> Option<Self> {
         let text = fs::read(file).ok()?;
         let record: ProcessRecord = serde_json::from_slice(&text).ok()?;
         (record.file == file || !record.file.exists()).then_some(record.process)
     }
 
-    /// Atomically writes the process's record to `file`.
+    /// Atomically writes the process's PID and start time to `file`.
     pub(crate) fn store(self, file: &Path) -> Result<()> {
         replace(file, &serde_json::to_vec(&ProcessRecord { process: self, file: file.to_owned() })?)
     }
@@ -172,7 +173,7 @@ fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
     }
 }
 
-/// Lists all processes in the namespaces pinned at `pins`, except the current process.
+/// Lists all processes in the namespaces that are bind-mounted at `pins`, except the current process.
 pub(crate) fn members_of(pins: &[PathBuf]) -> Result<Vec<Process>> {
     let wanted: Vec<_> = pins.iter().filter_map(|pin| identity(pin).ok()).collect();
     let mut found = Vec::new();

@@ -21,9 +21,9 @@ use super::{cgroup, owner};
 pub(crate) struct ClusterRecord {
     /// The cluster's directory and size.
     pub(crate) layout: Layout,
-    /// The settings from which the daemons' configuration is generated.
+    /// The settings from which the schedulers' and node agents' configuration files are generated.
     pub(crate) choices: ClusterSettings,
-    /// The directories of the containers' cgroup, one per hierarchy.
+    /// The directories of the parent cgroup of all containers, one per cgroup hierarchy.
     pub(crate) cgroups: Vec<PathBuf>,
     /// Whether the Raft cluster has been bootstrapped. It is never bootstrapped twice, even if the
     /// schedulers' data is lost.
@@ -37,8 +37,9 @@ pub(crate) struct Lock {
 }
 
 impl ClusterRecord {
-    /// Opens the record of the cluster in `dir`, or returns `None` if there is none. If the directory was
-    /// copied or moved, the cluster gets new names derived from the new path.
+    /// Reads the description (`cluster.json`) of the local cluster in `dir`, or returns `None` if there is
+    /// none. If the directory was copied or moved, the cluster gets new namespace and cgroup names derived
+    /// from the new path.
     pub(crate) fn open(dir: &Path) -> Result<Option<Self>> {
         let Some(record) = Self::load(dir)? else { return Ok(None) };
         if record.layout.dir == dir { Ok(Some(record)) } else { record.relocated_to(dir).map(Some) }
@@ -62,14 +63,16 @@ impl ClusterRecord {
         })
     }
 
-    /// Returns a placeholder record for a directory that has no valid one.
+    /// Returns the description of an empty local cluster, as a placeholder for a directory that has no valid
+    /// `cluster.json`.
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
         let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0 };
         let cgroups = cgroup::locate(&layout.cgroup())?.dirs;
         Ok(Self { layout, choices: ClusterSettings::default(), cgroups, is_bootstrapped: false })
     }
 
-    /// Reads the record in `dir` without adjusting it for a moved directory. Returns `None` if there is none.
+    /// Reads the local cluster's `cluster.json` in `dir` without adjusting it for a moved directory. Returns
+    /// `None` if there is none.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let file = record_file(dir);
         match fs::read(&file) {
@@ -83,13 +86,13 @@ impl ClusterRecord {
         }
     }
 
-    /// Atomically writes the record to the cluster's directory.
+    /// Atomically writes this description of a local cluster to `cluster.json` in its directory.
     pub(crate) fn store(&self) -> Result<()> {
         replace(&record_file(&self.layout.dir), &serde_json::to_vec_pretty(self)?)
     }
 }
 
-/// The file that [`lock`] locks.
+/// Path of the lock file that prevents concurrent changes to the local cluster in `dir`; see [`lock`].
 pub(crate) fn lock_file(dir: &Path) -> PathBuf {
     dir.join("cluster.lock")
 }

@@ -19,7 +19,7 @@ use super::process::{self, Daemon, Process};
 use super::state::{self, ClusterRecord};
 use super::{cgroup, external, namespaces, owner, tls};
 
-/// Default size and per-node capacity of a new cluster.
+/// Default number of schedulers in a new local cluster.
 const DEFAULT_SCHEDULERS: u8 = 3;
 const DEFAULT_NODES: u8 = 3;
 const DEFAULT_NODE_CPU: &str = "2000m";
@@ -33,8 +33,8 @@ pub struct UpOptions {
     pub schedulers: Option<u8>,
     /// Number of nodes.
     pub nodes: Option<u8>,
-    /// Number of additional hollow nodes. A hollow node holds a session with a scheduler but runs no
-    /// containers.
+    /// Number of additional hollow (simulated) nodes, for scalability tests. A hollow node stays connected to
+    /// a scheduler but runs no containers.
     pub hollow: Option<u32>,
     /// Entries for the `timing` section of the scheduler configuration.
     pub timing: Option<Vec<(String, u64)>>,
@@ -48,7 +48,8 @@ pub struct UpOptions {
     pub isolated: Option<bool>,
 }
 
-/// Computes the desired cluster record from the existing record, if any, and the user's options.
+/// Computes the desired size and settings of a local cluster from its existing description, if any, and the
+/// user's options.
 pub(crate) fn plan_cluster(
     dir: &Path,
     existing: Option<ClusterRecord>,
@@ -103,8 +104,8 @@ fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {
     choices.memory = memory.unwrap_or_else(|| std::mem::take(&mut choices.memory));
 }
 
-/// Creates the cluster's missing resources and starts the daemons that aren't running. Calls `say` with a
-/// description of each step.
+/// Creates the local cluster's missing certificates, configuration files and namespaces, and starts the
+/// daemons that aren't running. Calls `on_progress` with a description of each step.
 pub(crate) async fn bring_up(
     record: &ClusterRecord,
     binaries: &Binaries,
@@ -130,7 +131,8 @@ pub(crate) async fn bring_up(
     Ok(())
 }
 
-/// Starts a member's daemon. Returns `None` if it is already running or the member has no daemon.
+/// Starts the daemon of one member (simulated machine) of a local cluster. Returns `None` if it is already
+/// running or the member has no daemon.
 pub(crate) fn start_member(layout: &Layout, member: Member, binaries: &Binaries) -> Result<Option<Process>> {
     let Some(program) = binaries.of(member.role) else { return Ok(None) };
     // The client member has a daemon, and so a config file, only if the cluster has hollow nodes.

@@ -1,4 +1,5 @@
-//! Shell completion of object names. An argument's value name, such as `TASK`, selects its candidates.
+//! Shell completion of the names of tasks, nodes and other cluster objects. An argument's placeholder in the
+//! help text, such as `TASK`, selects which names are offered.
 
 use super::Cli;
 use crate::client::Client;
@@ -9,10 +10,10 @@ use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::{ArgValueCandidates, CompletionCandidate};
 use std::time::Duration;
 
-/// How long the Tab key may wait for the cluster.
+/// Timeout for fetching object names from the cluster during shell completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The command line, with candidates for its arguments.
+/// Returns the clap definition of `clusterctl`, with shell completion candidates attached to its arguments.
 pub(crate) fn command() -> Command {
     with_candidates(Cli::command())
 }
@@ -25,7 +26,14 @@ fn add_candidates(arg: Arg) -> Arg {
     let value_name =
         arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
     let list: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
-        "CONTEXT" => Box::new(|| ClientConfig::load().unwrap_or_default().contexts.into_keys().chain([context::DEFAULT.into()]).collect()),
+        "CONTEXT" => Box::new(|| {
+            ClientConfig::load()
+                .unwrap_or_default()
+                .contexts
+                .into_keys()
+                .chain([context::DEFAULT.into()])
+                .collect()
+        }),
         "TASK|NODE" => {
             Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
         }
@@ -44,7 +52,8 @@ fn typed_words() -> Vec<String> {
     words.skip_while(|word| word != "--").skip(1).collect()
 }
 
-/// The kinds, or the names of the kind that was already typed.
+/// Returns shell completion candidates: the object kinds (`tasks`, `nodes`, ...), or, if a kind was already
+/// typed, the names of the objects of that kind.
 fn kinds_or_names() -> Vec<String> {
     let words = typed_words();
     let complete_words = &words[..words.len().saturating_sub(1)];
@@ -54,7 +63,8 @@ fn kinds_or_names() -> Vec<String> {
     }
 }
 
-/// The names of a kind's objects, or none if the cluster doesn't answer.
+/// Fetches the names of all objects of one kind for shell completion. Returns an empty list if the cluster
+/// doesn't answer.
 fn names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;

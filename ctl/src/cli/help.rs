@@ -1,10 +1,11 @@
-//! The top-level help, with commands grouped by topic, and hints for the commands of kubectl and docker.
+//! The top-level `--help`, with commands grouped by topic, and hints for users who type a kubectl or docker
+//! command that `clusterctl` lacks.
 
 use super::Cli;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 
-/// Each topic with its commands, separated by spaces.
+/// The headings of the top-level `--help`, each with the space-separated subcommands listed under it.
 pub(super) const TOPICS: [(&str, &str); 7] = [
     ("Deploy", "apply diff run edit scale restart rollout delete convert explain"),
     ("Inspect", "get describe logs top stats why wait"),
@@ -36,7 +37,8 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("move", "clusterctl migrate TASK"),
 ];
 
-/// The command line as `--help` shows it. clap can't group subcommands, so the template lists them.
+/// Returns the clap definition of `clusterctl` with a custom `--help` template. The template lists the
+/// subcommands by topic, because clap can't group them.
 pub(super) fn command() -> Command {
     let command = Cli::command();
     let (heading, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
@@ -55,12 +57,21 @@ pub(super) fn command() -> Command {
 
 /// Flags of kubectl and docker (separated by spaces), and what to do instead.
 const FLAG_HINTS: &[(&str, &str)] = &[
-    ("-n --namespace -A --all-namespaces", "Dray has no namespaces; select by labels with `-l`. For logs, use `--tail`"),
-    ("--ignore-daemonsets --delete-emptydir-data", "leave it out: daemons stay on the node, and all data migrates"),
+    (
+        "-n --namespace -A --all-namespaces",
+        "Dray has no namespaces; select by labels with `-l`. For logs, use `--tail`",
+    ),
+    (
+        "--ignore-daemonsets --delete-emptydir-data",
+        "leave it out: daemons stay on the node, and all data migrates",
+    ),
     ("--show-labels", "use `-o wide`"),
     ("--grace-period", "set `terminationGracePeriod` in the manifest"),
     ("--kubeconfig", "set DRAY_CONFIG; see `clusterctl context --help`"),
-    ("-p --publish", "use `ports: [{ port: 80, publish: 8080 }]` in a manifest, or `clusterctl port-forward`"),
+    (
+        "-p --publish",
+        "use `ports: [{ port: 80, publish: 8080 }]` in a manifest, or `clusterctl port-forward`",
+    ),
 ];
 
 /// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or docker.
@@ -70,7 +81,9 @@ pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
         table.iter().find(|(names, _)| names.split(' ').any(|name| name == typed)).map(|(_, hint)| *hint)
     };
     let hint = match error.kind() {
-        ErrorKind::InvalidSubcommand => lookup(EQUIVALENTS, ContextKind::InvalidSubcommand).map(|line| format!("use `{line}`")),
+        ErrorKind::InvalidSubcommand => {
+            lookup(EQUIVALENTS, ContextKind::InvalidSubcommand).map(|line| format!("use `{line}`"))
+        }
         ErrorKind::UnknownArgument => lookup(FLAG_HINTS, ContextKind::InvalidArg).map(String::from),
         _ => None,
     };
@@ -98,7 +111,11 @@ mod tests {
 
     #[test]
     fn foreign_commands_name_their_equivalent() {
-        for (line, expected) in [("ps -a", "get tasks"), ("get pods -A", "no namespaces"), ("config use-context prod", "context use")] {
+        for (line, expected) in [
+            ("ps -a", "get tasks"),
+            ("get pods -A", "no namespaces"),
+            ("config use-context prod", "context use"),
+        ] {
             let error =
                 command().try_get_matches_from(["dray"].into_iter().chain(line.split(' '))).unwrap_err();
             assert!(with_hint(error).to_string().contains(expected), "{line}");

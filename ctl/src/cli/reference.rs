@@ -21,7 +21,8 @@ fn section(command: &Command) -> String {
     format!("\n### {name}\n\n{}{}", code_block(command.clone()), subcommands.map(section).collect::<String>())
 }
 
-/// The help of a command. The connection flags are shown once, at the top of the page.
+/// Renders a command's `--help` as a Markdown code block. Omits the connection flags, which are shown once at
+/// the top of `docs/cli.md`.
 fn code_block(mut command: Command) -> String {
     let help = command.render_help().to_string();
     let paragraphs = help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Connection:"));

@@ -177,7 +177,8 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) ->
     Ok(differs || responses.iter().any(|response| response.change() != wire::Change::Unchanged))
 }
 
-/// Validates every document on a scheduler. The error lists the problems of all workloads.
+/// Validates every manifest with a dry-run request to a scheduler. The error lists the problems of all
+/// workloads.
 async fn validate(
     client: &Client,
     documents: &[WorkloadDocument],
@@ -259,7 +260,7 @@ async fn store(
     Ok(stored)
 }
 
-/// Applies the documents in order, printing each result immediately.
+/// Applies the workload manifests in order, printing each result immediately.
 async fn apply(
     args: &Args,
     client: &Client,
@@ -300,8 +301,8 @@ async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWor
     client.call(async |channel| WorkloadsClient::new(channel).apply(request.clone()).await).await
 }
 
-/// Converts a rejected request into problems with the document's fields. Returns `None` if the error isn't
-/// caused by the document.
+/// Converts the error of a rejected apply request into per-field errors in the manifest. Returns `None` if
+/// the error isn't caused by the manifest.
 fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<ManifestProblem>> {
     let CallError::Refused(Refusal(status)) = error else { return None };
     let details = details(status);
@@ -326,7 +327,7 @@ fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<Manife
     Some(vec![document.problem(field, status.message())])
 }
 
-/// Whether this status code indicates a problem with the document rather than with the cluster.
+/// Whether this gRPC status code indicates a problem with the applied manifest rather than with the cluster.
 fn is_document_error(code: Code) -> bool {
     matches!(code, Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Aborted)
 }

@@ -21,9 +21,10 @@ use tonic::{Code, Streaming};
 
 /// How long `attach` tries to reattach after a migration or a lost connection.
 const REATTACH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay between reattach attempts.
+/// Delay between attempts to reattach to a container.
 const REATTACH_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the connection stays open after the detach sequence, so that earlier input is delivered.
+/// How long the connection to the container stays open after the user types the detach keys, so that earlier
+/// input is delivered.
 const DETACH_DELAY: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
@@ -95,7 +96,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
 }
 
-/// Relays input and output, across migrations, until the container exits. Returns the container's exit code.
+/// Forwards the terminal's input and the container's output until the container exits, reattaching after each
+/// live migration. Returns the container's exit code.
 async fn follow(
     mut session: Session,
     (client, wanted): (&Client, &ContainerRef),

@@ -1,4 +1,5 @@
-//! `balancer`: shows and changes the cluster's load balancing settings.
+//! `clusterctl balancer`: shows and changes the settings of the balancer, which live-migrates tasks off
+//! overloaded nodes.
 
 use super::request_id;
 use crate::client::Client;
@@ -38,8 +39,8 @@ pub(crate) struct Args {
     /// for a migration
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5))]
     eagerness: Option<u32>,
-    /// Daily window in which CPU load and spread trigger no migrations (UTC unless followed by a time zone),
-    /// or `none`
+    /// Daily window in which tasks are not migrated to relieve CPU load or to spread replicas (UTC unless
+    /// followed by a time zone), or `none`
     #[arg(long, value_name = "FROM-TO")]
     quiet_hours: Option<String>,
     /// Output format

@@ -135,8 +135,8 @@ pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
     most_up_to_date(client).await.filter(|(_, status)| !has_quorum(status)).map(|(client, _)| client)
 }
 
-/// Queries every scheduler, since some may be partitioned, and picks the best response: by leader, then
-/// quorum, then log index.
+/// Queries every scheduler for the cluster status, since some may be partitioned. Picks the best response:
+/// one that knows a leader, else one that sees a quorum, with ties broken by the highest Raft log index.
 async fn most_up_to_date(client: &Client) -> Option<(Client, StatusResponse)> {
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let answers = client.call_each(STATUS_TIMEOUT, ask).await;

@@ -1,4 +1,4 @@
-//! `commit`: creates an image from a container's filesystem changes.
+//! `clusterctl commit`: creates a container image from a container's filesystem changes.
 
 use super::{EXIT_INTERRUPTED, pause, style};
 use crate::client::{Client, RetryPolicy};

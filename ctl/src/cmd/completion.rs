@@ -6,7 +6,8 @@ use clap_complete::env::Shells;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The script runs `clusterctl` with this environment variable to get the candidates.
+/// The environment variable that the shell completion script sets when it runs `clusterctl` to get completion
+/// candidates.
 pub(crate) const VARIABLE: &str = "DRAY_COMPLETE";
 
 const EXAMPLES: &str = "\

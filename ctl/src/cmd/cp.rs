@@ -95,8 +95,8 @@ impl Args {
         }
     }
 
-    /// Unpacks an archive from a container at the destination, or writes it to stdout. Returns the skipped
-    /// files.
+    /// Unpacks a tar archive from a container at the local destination, or writes it to stdout. Returns the
+    /// files that were skipped (devices and named pipes).
     fn store(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<PathBuf>> {
         match self.destination.as_str() {
             "-" => io::copy(&mut archive, &mut io::stdout())
@@ -109,7 +109,8 @@ impl Args {
         }
     }
 
-    /// Writes the source as an archive.
+    /// Writes the local source path to `archive` as a tar archive. If the source is `-`, copies stdin
+    /// unchanged.
     fn load(&self, mut archive: impl Write) -> io::Result<()> {
         match self.source.as_str() {
             "-" => io::copy(&mut io::stdin(), &mut archive).and_then(|_| archive.flush()),
@@ -118,7 +119,7 @@ impl Args {
     }
 }
 
-/// Copies out of a container. Returns warnings, or `None` after Ctrl-C.
+/// Copies files out of a container. Returns warnings, or `None` after Ctrl-C.
 async fn download(
     args: Args,
     (container, path): ContainerPath,
@@ -149,7 +150,8 @@ async fn download(
     Ok(Some(warnings))
 }
 
-/// Forwards archive chunks until the archive is complete or its reader fails. Returns the node's warnings.
+/// Forwards the chunks of a tar archive from the node to the thread that unpacks it, until the archive is
+/// complete or unpacking fails. Returns the node's warnings.
 async fn receive(
     responses: &mut Streaming<CopyResponse>,
     chunks: mpsc::Sender<Bytes>,
@@ -169,7 +171,7 @@ async fn receive(
     }
 }
 
-/// Copies into a container. Returns the node's warnings.
+/// Copies local files into a container. Returns the warnings from the container's node.
 async fn upload(
     args: Args,
     (container, path): ContainerPath,

@@ -120,7 +120,7 @@ async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -
     Ok(())
 }
 
-/// Returns the default archive name, such as `dray-debug-20260131T235959Z.tar.gz`.
+/// Returns the default file name of a support bundle, such as `dray-debug-20260131T235959Z.tar.gz`.
 fn default_name(now_ms: u64) -> String {
     let time = rfc3339(now_ms / 1000 * 1000).replace(".000", "").replace(['-', ':'], "");
     format!("dray-debug-{time}.tar.gz")

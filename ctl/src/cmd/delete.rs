@@ -138,8 +138,9 @@ fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
     matches!(kind, ObjectKind::Workload | ObjectKind::Node)
 }
 
-/// Rejects `delete cp web` if a workload named `cp` exists: the command could mean two workloads or one
-/// checkpoint.
+/// Rejects arguments whose first word is both an object kind and a workload's name. For example, `cp` is
+/// short for `checkpoint`, so if a workload named `cp` exists, `delete cp web` could mean two workloads or
+/// one checkpoint.
 async fn check_unambiguous(client: &Client, args: &[String]) -> anyhow::Result<()> {
     let [first, second, ..] = args else { return Ok(()) };
     let Ok(kind) = first.parse::<ObjectKind>() else { return Ok(()) };
@@ -161,7 +162,7 @@ async fn check_unambiguous(client: &Client, args: &[String]) -> anyhow::Result<(
 pub(super) struct DeleteOptions {
     /// Validate the request without deleting anything.
     pub(super) dry_run: bool,
-    /// Delete a node even if it isn't lost or tasks are waiting for it.
+    /// Delete a node even if it isn't marked lost, or if tasks are waiting for it to come back.
     pub(super) force: bool,
     /// Also delete a workload's volumes.
     pub(super) volumes: bool,
@@ -228,7 +229,8 @@ pub(super) async fn delete_quietly(
     Ok(())
 }
 
-/// Returns the objects to delete first, and the manifests' secrets and configs to delete afterwards.
+/// Returns what `clusterctl delete` must delete, in order: first the workloads or other named objects, then
+/// the manifests' secrets and configs.
 fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(ObjectSelection, Vec<SecretId>)> {
     if let Some(documents) = manifests {
         let names =

@@ -40,7 +40,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Describes objects of one kind.
+/// Prints the `clusterctl describe` output for the named objects of one kind.
 pub(super) async fn describe_objects(
     client: &Client,
     kind: ObjectKind,
@@ -65,10 +65,10 @@ pub(super) async fn describe_objects(
     Ok(())
 }
 
-/// Renders the usage and recommended resource requests of an object's tasks. Best effort: returns `None` on
-/// error.
+/// Renders the CPU and memory usage and the recommended resource requests of a task, or of all tasks of a
+/// workload or node. Best effort: returns `None` on error.
 async fn usage(client: &Client, object: &Object) -> Option<String> {
-    /// Maximum number of tasks shown, busiest first.
+    /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest first.
     const MAX_USAGE_ROWS: usize = 20;
     let (kind, name) = (object.kind(), object.name());
     let (workload, node) = match object {
@@ -93,7 +93,8 @@ async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<
     Ok(parts)
 }
 
-/// Selects the most recent objects of `kind` that are related to `whole`, preserving their order.
+/// Selects the most recent objects of `kind` that belong to the object `whole`, such as a workload's events,
+/// preserving their order.
 pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
     let (whole_kind, name) = (whole.kind(), whole.name());
     let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));

@@ -19,10 +19,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Interval for refreshing the drain plan while no migration is in progress.
+/// Interval for asking the scheduler again which tasks a drain can still migrate, while no migration is in
+/// progress.
 const PLAN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval for checking whether external connections are still routed through the node.
+/// Interval for checking whether connections from outside the cluster are still routed through a drained
+/// node.
 const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
@@ -157,11 +159,11 @@ fn show(out: &mut Printer, node: &str, plan: &DrainResponse, dry_run: bool) -> a
 struct DrainOutcome {
     /// Tasks that are still on the node.
     remaining: Vec<BlockedTask>,
-    /// Tasks that were lost with the node.
+    /// Tasks that were still on the node when it stopped responding and was marked lost.
     lost: Vec<String>,
 }
 
-/// Waits until every task has either left the node or is blocked.
+/// Waits until every task has either left the draining node or turned out to be impossible to migrate.
 async fn until_empty(
     client: &Client,
     node: &str,
@@ -204,7 +206,8 @@ async fn until_empty(
     }
 }
 
-/// Fetches the current drain plan with a dry run. Fails if the node has been uncordoned.
+/// Fetches which tasks a drain would still migrate and which are blocked, with a dry-run drain request. Fails
+/// if the node has been uncordoned.
 async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
     if let Object::Node(found) = object::get(client, ObjectKind::Node, node).await?
         && !found.draining
@@ -234,7 +237,8 @@ struct DrainTracker<'a> {
     blocked: BTreeSet<String>,
     /// Tasks that are running or about to run on the node.
     on_node: BTreeSet<String>,
-    /// Tasks that were reassigned from the node while running, by migration or otherwise.
+    /// Tasks that were running on the draining node and have since been assigned to another node, by live
+    /// migration or otherwise.
     reassigned: BTreeSet<String>,
     /// Tasks that migrated off the node successfully.
     migrated: BTreeSet<String>,
@@ -308,8 +312,8 @@ impl DrainTracker<'_> {
         })
     }
 
-    /// Returns the tasks that are neither migrated nor blocked. The watch may lag, so tasks that still appear
-    /// to be on the node count too.
+    /// Returns the drained node's tasks that should have migrated but didn't; tasks known to be unmigratable
+    /// are excluded. The task watch may lag, so tasks that still appear to be on the node count too.
     fn unmigrated(&self) -> Vec<String> {
         let all = self.reassigned.union(&self.on_node);
         all.filter(|task| !self.migrated.contains(*task) && !self.blocked.contains(*task)).cloned().collect()
@@ -319,7 +323,8 @@ impl DrainTracker<'_> {
         self.tasks_synced && self.migrations_synced
     }
 
-    /// Whether both watches are synced and no migration is in progress.
+    /// Whether the task and migration watches have delivered their initial lists, and no migration to or from
+    /// the draining node is in progress.
     fn is_idle(&self) -> bool {
         self.is_synced() && self.active_migration().is_none()
     }
@@ -329,7 +334,7 @@ impl DrainTracker<'_> {
         self.migrations.values().find(|migration| !is_finished(migration))
     }
 
-    /// Returns the number of unblocked tasks that have yet to migrate.
+    /// Returns the number of tasks that are still on the draining node and can be migrated.
     fn pending_count(&self) -> usize {
         self.on_node.difference(&self.blocked).count()
     }

@@ -74,7 +74,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     {
         // The editor's Ctrl-C handler is still installed.
         let wait = wait_until_ready(&client, vec![WaitGoal::after_apply(&workload)], out);
-        return Ok(unless_interrupted(wait).await?.map_or(ExitCode::from(super::EXIT_INTERRUPTED), |()| code));
+        return Ok(unless_interrupted(wait)
+            .await?
+            .map_or(ExitCode::from(super::EXIT_INTERRUPTED), |()| code));
     }
     Ok(code)
 }

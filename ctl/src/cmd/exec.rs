@@ -20,7 +20,7 @@ use tonic::Streaming;
 /// Maximum number of stdin bytes per gRPC message.
 const STDIN_CHUNK_BYTES: usize = 32 << 10;
 
-/// Error message for a stream that closes before the exit code arrives.
+/// Error message for when the `exec` gRPC stream closes before the command's exit code arrives.
 const CONNECTION_LOST: &str = "connection lost; the command may still be running in the container";
 
 const EXAMPLES: &str = "\
@@ -139,7 +139,8 @@ fn send_stdin(requests: &mpsc::Sender<ExecRequest>) {
     }
 }
 
-/// Relays output and terminal resizes until the command exits. Returns its exit code.
+/// Prints the remote command's output and forwards terminal resizes to it until it exits. Returns its exit
+/// code.
 async fn relay(
     mut output: Streaming<ExecResponse>,
     requests: mpsc::Sender<ExecRequest>,
@@ -165,7 +166,8 @@ async fn relay(
     }
 }
 
-/// Prints one output message, or returns the exit code if the message carries it.
+/// Prints one message of the remote command's stdout or stderr, or returns the command's exit code if the
+/// message carries it.
 fn show(response: ExecResponse, out: &mut Printer) -> std::io::Result<Option<u8>> {
     match response.message {
         Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,

@@ -235,8 +235,8 @@ async fn next(watch: &mut Watch<'_>, out: &mut Printer) -> Result<WatchEvent, Ca
     }
 }
 
-/// The table printed by `get --watch`. The initial objects are printed together; later rows can only widen
-/// the columns.
+/// The table printed by `get --watch`. The objects that exist at the start are printed together, with aligned
+/// columns. Rows printed later may widen the columns, but never narrow them.
 struct WatchTable {
     style: PrintOptions,
     kind: ObjectKind,

@@ -1,4 +1,5 @@
-//! `image`: dispatches the image subcommands, and implements `import`, `list`, `tag` and `delete`.
+//! `clusterctl image`: dispatches the subcommands that manage container images, and implements `import`,
+//! `list`, `tag` and `delete`.
 
 pub(crate) mod build;
 mod export;
@@ -179,8 +180,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Imports an image archive. If the scheduler fails during the upload, the upload restarts on another
-/// scheduler.
+/// Uploads a container image archive to the cluster. If the scheduler fails during the upload, the upload
+/// restarts on another scheduler.
 async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyhow::Result<Vec<Image>> {
     let reading = || format!("failed to read {}", path.display());
     let about = std::fs::metadata(path).with_context(reading)?;
@@ -204,7 +205,8 @@ async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyh
     Ok(response.with_context(|| format!("failed to import {}", path.display()))?.images)
 }
 
-/// Builds the import request stream: the name and size, followed by the file's chunks.
+/// Builds the gRPC request stream that uploads a container image archive: the name and size, followed by the
+/// file's chunks.
 fn messages(
     start: ImportStart,
     file: File,
@@ -216,7 +218,8 @@ fn messages(
     begin.chain(file_chunks(file, sent, drop).map(move |chunk| message(Message::Chunk(chunk))))
 }
 
-/// Prints the resulting images. Human-readable output includes the verb `done`, such as "imported".
+/// Prints the container images that a command produced. Human-readable output includes the verb `done`, such
+/// as "imported".
 fn report(out: &mut Printer, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {

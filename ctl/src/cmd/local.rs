@@ -163,8 +163,8 @@ struct UpArgs {
     /// Number of nodes (default: 3)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u8>,
-    /// Number of hollow nodes. Schedulers treat them as real nodes, but they run no containers. Their
-    /// workloads can use any imported image
+    /// Number of hollow (simulated) nodes, for scalability tests. Schedulers treat them as real nodes, but
+    /// they run no containers. Their workloads can use any imported image
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=20_000))]
     hollow: Option<u32>,
     /// Total CPU limit for the tasks on each node (default: 2)
@@ -270,7 +270,8 @@ fn take_down(dir: &Path, keep_data: bool, out: &mut Printer) -> Result<()> {
         .context("failed to fully remove the local cluster; run `clusterctl local down` again")
 }
 
-/// Replaces this process with the command, inside the member's namespaces. Returns only on failure.
+/// Replaces this process with `command`, inside the namespaces of one of the local cluster's simulated
+/// machines. Returns only on failure.
 fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
     let [program, arguments @ ..] = command else { bail!("a command is required") };
     let here = std::env::current_dir();

@@ -145,13 +145,15 @@ struct LogPrinter<'a> {
     args: &'a Args,
     client: &'a Client,
     out: &'a RefCell<&'a mut Printer>,
-    /// Printed before each line.
+    /// Printed before each log line: `[TASK] ` when showing the logs of several tasks, otherwise empty.
     prefix: String,
-    /// The request for the next lines.
+    /// The next logs request to send. It is updated as lines arrive, so that a reopened stream resumes after
+    /// the last line received.
     request: LogsRequest,
-    /// Reassembles complete lines when a prefix or timestamp must be added.
+    /// Reassembles log lines that arrive in fragments, so that a prefix or timestamp is added only once per
+    /// line.
     lines: LineAssembler,
-    /// The streams whose last output was an incomplete line.
+    /// The output streams (stdout, stderr) whose last printed log text didn't end with a newline.
     mid_line: BTreeSet<Stream>,
 }
 
@@ -182,7 +184,7 @@ impl<'a> LogPrinter<'a> {
         }
     }
 
-    /// Prints the log, or a warning if it can't be fetched. Returns whether it was fetched.
+    /// Prints a task's log, or a warning if it can't be fetched. Returns whether it was fetched.
     async fn run_or_warn(self) -> anyhow::Result<bool> {
         let (out, task) = (self.out, self.request.task.clone());
         match self.run().await {
@@ -227,7 +229,8 @@ impl<'a> LogPrinter<'a> {
         }
     }
 
-    /// Prints a log stream until it closes. With `-f`, a retryable stream error isn't a failure.
+    /// Prints the log lines from a gRPC stream until it closes. With `--follow`, a retryable stream error
+    /// isn't a failure, because the caller reconnects.
     async fn copy(&mut self, mut stream: Streaming<LogsResponse>) -> anyhow::Result<()> {
         loop {
             let response = match stream.message().await {
@@ -290,7 +293,7 @@ async fn is_terminated(client: &Client, task: &str) -> Result<bool, CallError> {
     }
 }
 
-/// Prints why the log is unavailable, suppressing repeats of the same reason.
+/// Prints why `logs -f` is waiting for a task's log, suppressing repeats of the same reason.
 #[derive(Debug, Default)]
 struct WaitNotice(String);
 

@@ -111,10 +111,10 @@ struct MigrationParamsArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Verification {
-    /// Compare the kernel state of the processes
+    /// Compare the kernel state of the restored processes with that of the originals
     State,
-    /// Also compare checksums of all memory, files and volumes. The task stays frozen while both nodes read
-    /// them
+    /// Also compare checksums of all memory, files and volumes on the source and target nodes. The task stays
+    /// frozen while both nodes read them
     Contents,
 }
 
@@ -132,7 +132,7 @@ fn parse_bandwidth(text: &str) -> Result<MemoryBytes, String> {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Mode {
-    /// Use the best mode that both nodes support
+    /// Use the best memory transfer mode that both the source and the target node support
     Auto,
     /// Copy memory while the task runs, then freeze it to copy the remainder
     Precopy,
@@ -147,7 +147,7 @@ enum Mode {
 enum OnTimeout {
     /// Cancel the migration, leaving the task on its current node
     Cancel,
-    /// Freeze the task for as long as it takes to copy the remainder
+    /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime budget
     Force,
     /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see --mode)
     Postcopy,
@@ -185,7 +185,8 @@ impl MigrationParamsArgs {
     }
 }
 
-/// Rewrites the field names in a validation error to the flags that set them.
+/// Replaces the API field names in a migration's validation error with the corresponding flags, such as
+/// `--mode` for `policy.mode`.
 fn with_flag_names(error: CallError) -> CallError {
     let CallError::Refused(Refusal(status)) = &error else { return error };
     let named = details(status).violations.into_iter();
@@ -286,8 +287,8 @@ fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the names of the tasks to migrate. A selector matches only running tasks that aren't already on
-/// the target.
+/// Returns the names of the tasks to migrate. A label selector matches only running tasks that aren't already
+/// on the target node.
 async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
         return Ok(args

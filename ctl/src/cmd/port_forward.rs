@@ -63,7 +63,8 @@ impl FromStr for PortMapping {
     }
 }
 
-/// Strips the optional kind prefix from a target, returning the task or workload name.
+/// Strips the optional `task/` or `workload/` prefix from the argument of `port-forward`, returning the task
+/// or workload name.
 fn target_name(target: &str) -> anyhow::Result<String> {
     let ObjectSelection { kind, names } =
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[target.to_owned()])?;
@@ -97,7 +98,8 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks that the target exists, so that a typo fails at startup rather than on the first connection.
+/// Checks that the task or workload to forward to exists, so that a typo fails at startup rather than on the
+/// first connection.
 async fn check_target_exists(client: &Client, to: &str) -> anyhow::Result<()> {
     for kind in [ObjectKind::Workload, ObjectKind::Task] {
         match object::get(client, kind, to).await {

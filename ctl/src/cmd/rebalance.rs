@@ -1,5 +1,5 @@
-//! `rebalance`: prints and starts the migrations that the balancer recommends, and lists the tasks that are
-//! blocked.
+//! `clusterctl rebalance`: prints and starts the live migrations that the scheduler recommends to relieve
+//! overloaded nodes, and lists the tasks that would benefit but can't be migrated.
 
 use super::migrate::follow;
 use super::{EXIT_INTERRUPTED, request_id};

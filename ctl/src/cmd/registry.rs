@@ -1,4 +1,5 @@
-//! `registry`: manages the cluster's registry credentials, connection settings and signature policy.
+//! `clusterctl registry`: manages the cluster's credentials, connection settings and image signature policy
+//! for container registries.
 
 mod docker;
 

@@ -118,7 +118,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Parses a single workload name. `done` is the past participle for the error message.
+/// Parses a single workload name. `done` is the past participle, such as "paused", for the error message if
+/// the argument names another kind of object.
 fn workload_name(arg: &str, done: &str) -> anyhow::Result<String> {
     Ok(workloads(&[arg.to_owned()], done)?.remove(0))
 }
@@ -190,7 +191,7 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Describes the operation that created a revision.
+/// Describes the operation that created a workload revision, such as `apply` or `undo to 3`.
 fn origin(revision: &Revision) -> String {
     match revision.origin() {
         RevisionOrigin::Unspecified => "unknown".into(),
@@ -201,7 +202,7 @@ fn origin(revision: &Revision) -> String {
     }
 }
 
-/// Describes the status of a revision.
+/// Describes the rollout status of a workload revision, such as `current`, `replaced` or `in progress`.
 fn revision_status(workload: &Workload, revision: &Revision) -> String {
     match workload.rollout {
         _ if !revision.failed_task.is_empty() => {

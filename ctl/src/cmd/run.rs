@@ -23,10 +23,11 @@ use std::convert::Infallible;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long a finished job is kept before it is deleted automatically.
+/// How long a finished job created by `clusterctl run` is kept before it is deleted automatically.
 const FINISHED_JOB_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The container's main command when the user's command runs through `exec`.
+/// The container's main command for `clusterctl run -i` or `-t`. It only keeps the container alive, while the
+/// user's command runs through `exec`.
 const IDLE_COMMAND: [&str; 2] = ["sleep", "infinity"];
 
 /// Exit code when the container can't be started, as in `docker run`.
@@ -107,7 +108,8 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Whether the command runs through `exec` in an idle container.
+    /// Whether this is an attached `run -i` or `-t`, in which the container only sleeps and the user's
+    /// command runs through `exec`.
     fn is_interactive(&self) -> bool {
         (self.stdin || self.tty) && !self.detach
     }

@@ -65,7 +65,7 @@ enum Command {
     Set {
         #[command(flatten)]
         put: PutArgs,
-        /// Remove all other keys, and create the object if it does not exist
+        /// Remove all other keys, and create the secret or config if it does not exist
         #[arg(long)]
         replace: bool,
     },
@@ -79,10 +79,10 @@ enum Command {
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Print the raw value of a key
+    /// Print the raw value of one key of a secret or config
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
-        /// Object name and key
+        /// Name of the secret or config, and the key to print
         #[arg(value_name = "NAME/KEY")]
         reference: String,
     },

@@ -12,7 +12,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Interval between samples.
+/// Interval at which `clusterctl stats` samples the containers' resource usage.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
 /// ANSI sequence that moves the cursor home and clears the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";

@@ -98,7 +98,8 @@ enum Command {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Fail a task on a lost node over to its volume replica, regardless of replication lag
+    /// Restart a task whose node is lost from the copy of its volumes on another node (the volume replica),
+    /// regardless of replication lag
     #[command(after_help = FAILOVER_EXAMPLES)]
     Failover {
         /// Task to fail over
@@ -201,7 +202,8 @@ async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Printer)
     Ok(())
 }
 
-/// Moves a volume and the rest of its consistency group to `node`, and waits until the move completes.
+/// Moves a volume to `node`, together with all other volumes of the same task, and waits until the move
+/// completes.
 pub(super) async fn move_to(
     name: &str,
     node: &str,

@@ -1,4 +1,5 @@
-//! `why`: prints the balancer's explanation of a task's placement or a node's load.
+//! `clusterctl why`: explains why a task is on its node, or how loaded a node is, as reported by the balancer
+//! (which migrates tasks off overloaded nodes).
 
 use crate::client::Client;
 use crate::error::UsageError;

@@ -22,7 +22,7 @@ pub(crate) struct ComposeArgs {
 }
 
 impl Manifests {
-    /// Merges Compose files into one project, adds the generated documents, and returns their problems.
+    /// Merges Compose files into one project, adds the manifests generated from it, and returns any errors.
     pub(super) fn add_project(
         &mut self,
         files: Vec<ManifestFile>,

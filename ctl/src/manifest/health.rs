@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// The value that disables the image's built-in health check.
+/// The `healthcheck` value that disables the container image's built-in health check.
 const NONE: &str = "none";
 
 /// A probe as written in a manifest. Exactly one of `http`, `tcp`, `exec` and `grpc` must be set.

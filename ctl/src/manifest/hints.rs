@@ -1,6 +1,7 @@
 //! What to write instead of a field or value that a user knows from Kubernetes, Compose or an earlier Dray.
 
-/// The section of a manifest, the names that it lacks (separated by spaces), and the advice for them.
+/// Hints for unsupported manifest fields. Each row has a manifest section, field names (separated by spaces),
+/// and what to write instead.
 ///
 /// A section is the key of the enclosing mapping. All containers are `container`, and all probes are `probe`.
 #[rustfmt::skip]
@@ -125,7 +126,8 @@ const UNSUPPORTED: &str = "remove it: Dray has no such setting";
 const RESTART: &str = "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";
 const VOLUMES: &str = "declare each volume in the container that mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`";
 
-/// A field, the values that it lacks (separated by spaces), and the advice for them.
+/// Hints for unsupported manifest values. Each row has a field, values (separated by spaces), and what to
+/// write instead.
 #[rustfmt::skip]
 const VALUES: &[(&str, &str, &str)] = &[
     ("kind", "Deployment StatefulSet ReplicaSet Pod", "use `kind: Workload`"),
@@ -144,7 +146,7 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("mode", "unless-stopped", "use `always`"),
 ];
 
-/// Fields that have another shape in Kubernetes or Compose, each written correctly.
+/// Correct examples of the manifest fields whose syntax differs from Kubernetes or Compose.
 const EXAMPLES: &[&str] = &[
     "command: [sh, -c, 'echo hello']",
     "env: [{ name: TZ, value: UTC }]",
@@ -158,7 +160,8 @@ const EXAMPLES: &[&str] = &[
     "containers: [{ image: nginx }]",
 ];
 
-/// The advice for a field that manifests lack. `path` is like `spec.template.containers[0].volumeMounts`.
+/// Returns what to write instead of an unsupported manifest field. `path` is like
+/// `spec.template.containers[0].volumeMounts`.
 pub(super) fn for_field(path: &str) -> Option<&'static str> {
     // The fields of a Kubernetes pod spec get the advice for where they belong.
     let path = path.replace("jobTemplate.spec.", "").replace("template.spec.", "template.");
@@ -173,12 +176,12 @@ pub(super) fn for_field(path: &str) -> Option<&'static str> {
     lookup(FIELDS, section, name).filter(|_| !path.starts_with("status"))
 }
 
-/// The advice for a value that the field at `path` doesn't accept.
+/// Returns what to write instead of a value that the manifest field at `path` doesn't accept.
 pub(super) fn for_value(path: &str, value: &str) -> Option<&'static str> {
     lookup(VALUES, keys_innermost_first(path).next()?, value)
 }
 
-/// How to write the field at `path`.
+/// Returns an example of the correct syntax for the manifest field at `path`.
 pub(super) fn example(path: &str) -> Option<&'static str> {
     let name = keys_innermost_first(path).next()?;
     EXAMPLES.iter().copied().find(|example| example.split(':').next() == Some(name))

@@ -14,9 +14,9 @@ const NODES_MAX: usize = 100_000;
 /// The field positions of one YAML document.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FieldIndex {
-    /// The document's byte range in the file.
+    /// The YAML document's byte range in its file.
     pub(super) bytes: Range<usize>,
-    /// The document's first line (1-based).
+    /// The line of the file on which the YAML document starts (1-based).
     pub(super) line: usize,
     /// All YAML values, root first and every parent before its children.
     nodes: Vec<Node>,
@@ -57,7 +57,8 @@ impl FieldIndex {
             .map_or(SourcePosition { line: self.line, column: 1 }, |node| node.key.unwrap_or(node.value))
     }
 
-    /// Follows the first segment of `path` from node `at`. Returns the child and the remaining path.
+    /// Follows the first segment of the field path `path` from YAML node `at`. Returns the child node and the
+    /// remaining path.
     fn descend<'p>(&self, at: usize, path: &'p str) -> Option<(usize, &'p str)> {
         let path = path.strip_prefix('.').unwrap_or(path);
         let children = self.nodes.iter().enumerate().filter(|(i, node)| node.parent == at && *i != at);
@@ -85,7 +86,7 @@ impl FieldIndex {
         self.nodes.iter().rposition(|node| node.key == Some(place)).map(|i| self.path(i))
     }
 
-    /// The path and position of every mapping key.
+    /// Returns the field path and source position of every key in the YAML document.
     pub(super) fn keys(&self) -> impl Iterator<Item = (String, SourcePosition)> {
         self.nodes.iter().enumerate().filter_map(|(i, node)| Some((self.path(i), node.key?)))
     }
@@ -111,7 +112,7 @@ pub(super) fn parent(path: &str) -> &str {
     path.rfind(['.', '[']).map_or("", |end| &path[..end])
 }
 
-/// Splits a file into YAML documents and indexes each.
+/// Splits a file into YAML documents and records the line and column of each field.
 pub(super) fn documents(source: &ManifestFile) -> Result<Vec<FieldIndex>, ManifestProblem> {
     let mut builder = Builder::default();
     for event in Parser::new_from_str(&source.text) {
@@ -137,22 +138,22 @@ fn marker_position(marker: &Marker) -> SourcePosition {
     SourcePosition { line: marker.line(), column: marker.col() + 1 }
 }
 
-/// Builds document indexes from YAML parser events.
+/// Builds a [`FieldIndex`] (field positions) per YAML document from parser events.
 #[derive(Default)]
 struct Builder {
     documents: Vec<FieldIndex>,
-    /// Stack of sequences and mappings that haven't been closed yet.
+    /// Stack of YAML sequences and mappings that haven't been closed yet.
     open: Vec<OpenCollection>,
     count: usize,
 }
 
 /// A YAML sequence or mapping that is still being parsed.
 enum OpenCollection {
-    /// A sequence: its node and the index of the next item.
+    /// A YAML sequence: its index in the node list, and the index of its next item.
     Items(usize, usize),
-    /// A mapping: its node, and the key whose value comes next.
+    /// A YAML mapping: its index in the node list, and the key whose value comes next.
     Fields(usize, Option<(String, SourcePosition)>),
-    /// A collection used as a mapping key. Its contents have no field path.
+    /// A YAML sequence or mapping that is itself used as a mapping key. Its contents have no field path.
     Key,
 }
 
@@ -198,7 +199,8 @@ impl Builder {
         self.node(span, text.is_empty() || matches!(text, "~" | "null"));
     }
 
-    /// Adds a value and returns its node index, or `None` if the value is (part of) a mapping key.
+    /// Adds a YAML value and returns its index in the node list, or `None` if the value is (part of) a
+    /// mapping key.
     fn node(&mut self, span: &Span, null: bool) -> Option<usize> {
         self.count += 1;
         let (parent, step, key) = match self.open.last_mut() {

@@ -13,13 +13,13 @@ use serde::de::DeserializeOwned;
 use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
 use std::sync::Arc;
 
-/// A parsed workload, secret or config document.
+/// A parsed workload, secret or config manifest.
 pub(super) enum ParsedDocument {
     Workload(Box<WorkloadDocument>),
     Secret(SecretDocument),
 }
 
-/// Parses the non-empty documents of a file, in order. Fails if the file isn't valid YAML.
+/// Parses the non-empty YAML documents of a manifest file, in order. Fails if the file isn't valid YAML.
 pub(super) fn documents(
     source: &Arc<ManifestFile>,
 ) -> Result<Vec<Result<ParsedDocument, Vec<ManifestProblem>>>, ManifestProblem> {
@@ -57,8 +57,8 @@ fn document(source: &Arc<ManifestFile>, index: FieldIndex) -> Result<ParsedDocum
     })))
 }
 
-/// Deserializes a document. Enum values may be written in any case: each one that serde rejects is respelled, and the
-/// document is read again.
+/// Deserializes a YAML document. Enum values may be written in any letter case: when serde rejects one, its
+/// case is corrected and the document is parsed again.
 fn read<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     let mut text = text.to_owned();
     loop {
@@ -69,7 +69,8 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     }
 }
 
-/// The text with a rejected enum value in its canonical case. Positions in the text don't change.
+/// Returns the YAML text with the enum value that `error` rejects changed to its canonical letter case.
+/// Positions in the text don't change.
 fn respelled(text: &str, error: &Error) -> Option<String> {
     let Error::SerdeUnknownVariant { variant, expected, .. } = error else { return None };
     let canonical = expected.iter().find(|name| name.eq_ignore_ascii_case(variant) && **name != variant)?;
@@ -87,7 +88,8 @@ fn place_of(error: &Error) -> Option<SourcePosition> {
         .map(|location| SourcePosition { line: count(location.line()), column: count(location.column()) })
 }
 
-/// The parser stops at its first error. Adds every field that has a hint, so that one attempt shows them all.
+/// Returns the parser's error, plus an error for every unsupported manifest field that has a hint. The parser
+/// stops at its first error, so the user would otherwise see them one at a time.
 fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<ManifestProblem> {
     let hinted = index.keys().filter_map(|(path, place)| {
         Some(ManifestProblem::at(
@@ -101,14 +103,14 @@ fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<Man
     std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
 }
 
-/// The `kind` field alone, which determines how the rest of the document is parsed.
+/// A manifest's `kind` field alone, which determines how the rest of the manifest is parsed.
 #[derive(Deserialize)]
 struct KindHeader {
     kind: ManifestKind,
 }
 
 /// A workload manifest as written by a user or by `get -o yaml`. The latter adds a `status` that identifies
-/// the version it read.
+/// which version of the workload was fetched.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct RawWorkload {
@@ -120,8 +122,8 @@ struct RawWorkload {
     status: ManifestStatus,
 }
 
-/// The part of `status` in `get -o yaml` output that identifies the stored version. Other status fields are
-/// ignored.
+/// The part of `status` in `get -o yaml` output that identifies which version of the workload was fetched.
+/// Other status fields are ignored.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct ManifestStatus {
     /// Version tag that changes with every write to the workload.
@@ -151,7 +153,7 @@ fn options() -> serde_saphyr::Options {
     }
 }
 
-/// Converts a parser error into a user-facing problem that names the field.
+/// Converts a YAML parser error into a user-facing error that names the manifest field.
 fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> ManifestProblem {
     let error = innermost(error);
     let place = place_of(error).unwrap_or(SourcePosition { line: index.line, column: 1 });
@@ -192,7 +194,8 @@ fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Manifest
     }
 }
 
-/// Builds the problem for a missing required field, positioned at the mapping that should contain it.
+/// Builds the error for a missing required manifest field, positioned at the YAML mapping that should contain
+/// it.
 fn missing(source: &ManifestFile, index: &FieldIndex, place: SourcePosition, field: &str) -> ManifestProblem {
     let parent = match index.field_of_key(place) {
         Some(key) => index::parent(&key).to_owned(),
@@ -222,7 +225,8 @@ fn describe_shape(expected: &str) -> &str {
     }
 }
 
-/// Unwraps snippet and alias errors to get the underlying parser error.
+/// Returns the underlying YAML parser error, without the wrappers that add source snippet and YAML alias
+/// context.
 fn innermost(error: &Error) -> &Error {
     match error.without_snippet() {
         Error::AliasError { error, .. } => innermost(error),

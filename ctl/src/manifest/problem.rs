@@ -8,29 +8,29 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SourcePosition {
     pub(crate) line: usize,
-    /// Counted in characters, not bytes.
+    /// The 1-based column, counted in characters, not bytes.
     pub(crate) column: usize,
 }
 
 /// One parse or validation error in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ManifestProblem {
-    /// `file`, or `file:line:column`.
+    /// The error's location: `file`, or `file:line:column`.
     at: String,
-    /// The field path; empty if the problem concerns the whole file.
+    /// The path of the invalid manifest field; empty if the error concerns the whole file.
     field: String,
     problem: String,
     snippet: Option<String>,
 }
 
 impl ManifestProblem {
-    /// Creates a problem that concerns a whole file.
+    /// Creates a manifest error that concerns a whole file.
     pub(super) fn in_file(name: &str, problem: &str) -> ManifestProblem {
         ManifestProblem { at: name.into(), field: String::new(), problem: problem.into(), snippet: None }
     }
 
-    /// Creates a problem in a Compose file. It has no source snippet, because Compose files often contain
-    /// passwords.
+    /// Creates an error at a position in a Compose file. It doesn't quote the source line, because Compose
+    /// files often contain passwords.
     pub(crate) fn in_compose(place: &dray_compose::SourceLocation, problem: &str) -> ManifestProblem {
         let at = match place.line {
             0 => place.file.name.clone(),
@@ -39,7 +39,7 @@ impl ManifestProblem {
         ManifestProblem { at, field: place.field.clone(), problem: problem.into(), snippet: None }
     }
 
-    /// Creates a problem at a line and column of a manifest file.
+    /// Creates an error at a line and column of a manifest file.
     pub(super) fn at(
         source: &ManifestFile,
         place: SourcePosition,
@@ -72,7 +72,8 @@ impl fmt::Display for ManifestProblem {
     }
 }
 
-/// All problems in the manifests passed to one command. The cluster is left unchanged.
+/// All errors in the manifests passed to one command. If there are any, the command changes nothing in the
+/// cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ManifestProblems(pub(crate) Vec<ManifestProblem>);
 
@@ -80,7 +81,7 @@ impl std::error::Error for ManifestProblems {}
 
 impl fmt::Display for ManifestProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Maximum number of problems to print.
+        /// Maximum number of manifest errors to print.
         const SHOWN: usize = 20;
         for (i, problem) in self.0.iter().take(SHOWN).enumerate() {
             write!(f, "{}{problem}", if i > 0 { "\n" } else { "" })?;

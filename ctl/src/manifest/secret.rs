@@ -45,10 +45,16 @@ struct Metadata {
 }
 
 impl RawSecret {
-    /// Decodes and validates the values, returning the first violation as the error.
+    /// Decodes and validates the values of a secret or config manifest, returning the first violation as the
+    /// error.
     pub(super) fn validate(self, kind: SecretKind) -> Result<SecretDocument, Violation> {
         if self.api_version != API_VERSION {
-            return Err(Violation { field: "apiVersion".into(), problem: format!("must be {API_VERSION}; unlike in Kubernetes, `data` is plain text, and base64 goes into `binaryData`") });
+            return Err(Violation {
+                field: "apiVersion".into(),
+                problem: format!(
+                    "must be {API_VERSION}; unlike in Kubernetes, `data` is plain text, and base64 goes into `binaryData`"
+                ),
+            });
         }
         let mut entries: SecretEntries =
             self.data.into_iter().map(|(key, text)| (key, text.into())).collect();

@@ -18,7 +18,8 @@ pub(crate) struct ManifestFile {
     /// The path as the user gave it, or `stdin`.
     pub(crate) name: String,
     pub(crate) text: String,
-    /// Set if the text was generated from a Compose file. Problems then point at lines of the Compose file.
+    /// Set if the manifest text was generated from a Compose file. Errors then point at lines of the Compose
+    /// file.
     pub(crate) compose_origin: Option<dray_compose::Manifest>,
 }
 

@@ -79,7 +79,8 @@ pub(super) mod file {
     }
 }
 
-/// Converts a value source to the manifest fields `[secret, config]`, exactly one of which is set.
+/// Converts a reference to a secret or config into the manifest fields `[secret, config]`, exactly one of
+/// which is set.
 fn fields(source: &SecretRef) -> [Option<String>; 2] {
     [SecretKind::Secret, SecretKind::Config].map(|kind| (source.id.kind == kind).then(|| source.reference()))
 }

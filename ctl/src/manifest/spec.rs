@@ -33,8 +33,8 @@ impl TryFrom<wire::WorkloadSpec> for ManifestSpec {
     }
 }
 
-/// Generates a serde `with` module for a list of a `remote` type. Serde supports `remote` only for single
-/// values.
+/// Generates a serde `with` module for a list of a type from another crate. Serde's `remote` derive supports
+/// only single values.
 macro_rules! list {
     ($module:ident, $item:ty, $description:literal) => {
         mod $module {
@@ -157,7 +157,8 @@ mod disruption_budget {
     }
 }
 
-/// The model has one list of containers, with the init containers first. A manifest has two lists.
+/// Serde adapter for a task template. `dray_model` has one list of containers, with the init containers
+/// first, whereas a manifest has `initContainers` and `containers`.
 mod template {
     use super::*;
 
@@ -253,7 +254,8 @@ struct Template {
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "spec::Container", deny_unknown_fields, rename_all = "camelCase")]
 struct Container {
-    /// Empty until the parser fills in the workload's name.
+    /// The container's name. If the manifest omits it, it is empty until the parser defaults it to the
+    /// workload's name.
     #[serde(default)]
     name: String,
     image: String,
@@ -486,7 +488,8 @@ struct CheckpointPolicy {
     keep: u32,
 }
 
-/// Generates a serde `with` module for an optional policy of a `remote` type.
+/// Generates a serde `with` module for an `Option` of a policy type from another crate, which uses serde's
+/// `remote` derive.
 macro_rules! optional {
     ($module:ident, $policy:ty, $description:literal) => {
         mod $module {

@@ -1,4 +1,4 @@
-//! Display of events: records of what happened to other objects.
+//! Display of cluster events: records of what happened to tasks, nodes and other API objects.
 
 use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult, Watch};
 use crate::client::RESPONSE_BYTES_MAX;
@@ -52,7 +52,7 @@ impl ApiObject for wire::Event {
         }
     }
 
-    /// The name of an event is its index.
+    /// Events have no names, so this returns the event's index number.
     fn name(&self) -> String {
         self.index.to_string()
     }

@@ -76,7 +76,7 @@ impl ApiObject for wire::Image {
     }
 }
 
-/// The `-o json` and `-o yaml` representation of an image.
+/// The `-o json` and `-o yaml` representation of a container image.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ImageView<'a> {

@@ -156,7 +156,8 @@ fn current_progress(migration: &wire::Migration) -> String {
     }
 }
 
-/// Renders a table of the bytes sent by kind, or an empty string if nothing was sent.
+/// Renders a table of the bytes that a migration sent (memory, files, checkpoint), or an empty string if it
+/// sent nothing.
 fn totals(migration: &wire::Migration) -> String {
     let sent = migration.sent.unwrap_or_default();
     let kinds = [
@@ -171,8 +172,8 @@ fn totals(migration: &wire::Migration) -> String {
     plain(&["KIND", "BYTES"], kinds.map(|(kind, amount)| vec![kind.to_owned(), bytes(amount)]).to_vec())
 }
 
-/// Formats the time from the migration request until the task resumed or the migration was aborted, or until
-/// now.
+/// Formats a migration's duration: from its request until the task resumed or the migration was aborted, or
+/// until now if neither has happened.
 fn elapsed(migration: &wire::Migration, now_ms: u64) -> String {
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
     let end = |phase| migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at_ms);

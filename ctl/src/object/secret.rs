@@ -20,14 +20,14 @@ pub(crate) type Config = OfKind<CONFIG>;
 pub(crate) struct OfKind<const KIND: i32>(wire::Secret);
 
 impl ObjectKind {
-    /// Returns the object kind of a secret or config.
+    /// Maps a secret kind (secret or config) to the corresponding API object kind.
     pub(crate) fn of_secret(kind: secret::SecretKind) -> ObjectKind {
         if kind == secret::SecretKind::Config { ObjectKind::Config } else { ObjectKind::Secret }
     }
 }
 
 impl Object {
-    /// Returns the API message if the object is a secret or config.
+    /// Returns the protobuf message if this API object is a secret or config.
     pub(crate) fn as_secret(&self) -> Option<&wire::Secret> {
         if let Object::Secret(OfKind(secret)) | Object::Config(OfKind(secret)) = self {
             Some(secret)

@@ -1,9 +1,9 @@
-//! Parses the command-line arguments that select objects by kind and name.
+//! Parses the command-line arguments that select API objects by kind and name, such as `task/redis-0`.
 
 use super::ObjectKind;
 use crate::error::UsageError;
 
-/// Kubernetes' names for the same kinds.
+/// Kubernetes resource names that are accepted as aliases of Dray's object kinds.
 const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
     ("pod pods po", ObjectKind::Task),
     ("deployment deployments deploy statefulset statefulsets sts", ObjectKind::Workload),
@@ -11,7 +11,8 @@ const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
     ("configmap configmaps cm", ObjectKind::Config),
 ];
 
-/// Kubernetes' kinds that are no aliases, because `delete service web` must not delete a workload.
+/// Kubernetes resource names that are rejected with a hint. They aren't aliases, because `delete service web`
+/// must not delete a workload.
 const KUBERNETES_HINTS: [(&str, &str); 4] = [
     ("service services svc endpoints ep", "every workload has a service IP; see `get workloads -o wide`"),
     (
@@ -49,7 +50,7 @@ impl std::str::FromStr for ObjectKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ObjectSelection {
     pub(crate) kind: ObjectKind,
-    /// The selected names. Empty selects all objects of the kind.
+    /// The names of the selected API objects. Empty selects all objects of the kind.
     pub(crate) names: Vec<String>,
 }
 
@@ -72,9 +73,10 @@ impl ObjectSelection {
         Ok(ObjectSelection { kind, names: names.collect::<Result<_, _>>()? })
     }
 
-    /// Parses object names whose kind defaults to `kind`: `redis` means `workload redis`. A single argument
-    /// is a name even if it is a kind's short name: `t` means `workload t`. A kind's full name alone is an
-    /// error, so that `secret $UNSET` doesn't mean `workload secret`.
+    /// Parses API object names from the command line, using `kind` if none is given: with workloads as the
+    /// default, `redis` means `workload redis`. A lone short kind name is treated as an object name: `t`
+    /// means `workload t`. A lone full kind name is an error, so that `secret $UNSET` doesn't mean
+    /// `workload secret`.
     pub(crate) fn parse_with_default_kind(
         kind: ObjectKind,
         args: &[String],
@@ -85,7 +87,8 @@ impl ObjectSelection {
         };
         // `service web` is two workloads only if it is written as `workload service web`.
         let is_foreign_kind = |word| args.len() > 1 && kubernetes_hint(word).is_some();
-        let has_kind = args.first().is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
+        let has_kind =
+            args.first().is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
         if has_kind {
             ObjectSelection::parse_named(args)
         } else {
@@ -112,7 +115,7 @@ pub(crate) fn bare_name(kind: ObjectKind, text: &str) -> Result<String, UsageErr
     }
 }
 
-/// Lists all kinds with their short names: `workloads (wl), tasks (t), ...`.
+/// Lists all API object kinds with their short names: `workloads (wl), tasks (t), ...`.
 pub(crate) fn known_kinds() -> String {
     let known = ObjectKind::ALL.iter().map(|kind| {
         let [_, plural, short] = kind.facts().names;
@@ -188,7 +191,9 @@ mod tests {
     fn kubernetes_service_is_not_taken_for_a_workload_name() {
         let parse = |line: &str| {
             let words: Vec<_> = line.split(' ').map(String::from).collect();
-            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words).map(|found| found.names.len()).ok()
+            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words)
+                .map(|found| found.names.len())
+                .ok()
         };
         assert_eq!(["service web", "service", "workload service web"].map(parse), [None, Some(1), Some(2)]);
     }

@@ -238,7 +238,7 @@ pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire
 }
 
 /// Whether a task's processes are currently executing as far as the cluster knows: not paused, frozen or on a
-/// silent node.
+/// node that has missed heartbeats.
 pub(crate) fn is_running(task: &wire::Task) -> bool {
     task.phase() == TaskPhase::Running
         && !task.paused

@@ -193,7 +193,8 @@ fn percent(used: u64, free: u64) -> String {
 #[serde(rename_all = "camelCase")]
 struct ReplicaView<'a> {
     node: &'a str,
-    /// Time of the replica's snapshot. Unset until the first replication completes.
+    /// When the volume snapshot that this replica holds was taken. Unset until the first replication
+    /// completes.
     #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<String>,
     directory: &'a str,

@@ -63,7 +63,7 @@ pub(crate) fn checkpoint_phase(phase: wire::CheckpointPhase) -> &'static str {
     }
 }
 
-/// Display name of a checkpoint's origin: a user, a policy or an import.
+/// Display name of what created a checkpoint: a user, a workload's checkpoint policy or an import.
 pub(crate) fn origin(origin: wire::CheckpointOrigin) -> &'static str {
     match origin {
         wire::CheckpointOrigin::Unspecified => UNKNOWN,

@@ -4,7 +4,7 @@ use super::jsonpath::Template;
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser, ValueParserFactory};
 use std::ffi::OsStr;
 
-/// How results are printed.
+/// The format in which a command prints its results (`--output`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Format {
     #[default]
@@ -16,7 +16,7 @@ pub(crate) enum Format {
     Data(Encoding),
 }
 
-/// How a whole object is printed for other programs.
+/// A machine-readable output format: JSON, YAML or a JSONPath template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Json,

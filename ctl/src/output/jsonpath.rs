@@ -4,7 +4,7 @@ use serde_json::Value;
 use serde_json_path::JsonPath;
 use std::str::FromStr;
 
-/// A parsed template.
+/// A parsed JSONPath output template, as in `-o jsonpath=TEMPLATE`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Template(Vec<Segment>);
 
@@ -16,7 +16,8 @@ enum Segment {
 }
 
 impl Template {
-    /// Fills in the template. As in kubectl, several matches are separated by spaces, and no match prints nothing.
+    /// Renders the JSONPath template for a JSON value. As in kubectl, several matches are separated by
+    /// spaces, and no match prints nothing.
     pub(super) fn render(&self, value: &Value) -> String {
         let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
         let render = |segment: &Segment| match segment {
@@ -41,7 +42,7 @@ impl FromStr for Template {
     }
 }
 
-/// Parses up to the end of the text, or within a range up to its `{end}`.
+/// Parses a JSONPath template up to the end of the text or, inside a `{range}` block, up to its `{end}`.
 fn parse(rest: &mut &str, in_range: bool) -> Result<Template, String> {
     let mut segments = Vec::new();
     while let Some((text, after)) = rest.split_once('{') {

@@ -160,21 +160,22 @@ pub(crate) struct MigrationDisplay {
     /// The multi-line progress display, or `None` if stderr isn't a terminal.
     lines: Option<MultiProgress>,
     followed: BTreeMap<String, DisplayState>,
-    /// Whether several migrations are shown, so that each line must name its migration.
+    /// Whether several migrations are displayed, so that each line must name its migration.
     is_multiple: bool,
 }
 
-/// The display state of one migration.
+/// The progress display state of one migration.
 #[derive(Default)]
 struct DisplayState {
     spinner: Option<Spinner>,
-    /// Number of phases already printed.
+    /// Number of migration phases already printed.
     phases_printed: usize,
     round: u32,
 }
 
 impl MigrationDisplay {
-    /// Creates an empty display. Set `is_multiple` if it will show more than one migration.
+    /// Creates an empty migration progress display. Set `is_multiple` if it will show more than one
+    /// migration.
     pub(crate) fn new(out: &Printer, is_multiple: bool) -> MigrationDisplay {
         let lines = out.is_live().then(MultiProgress::new);
         MigrationDisplay { lines, followed: BTreeMap::new(), is_multiple }

@@ -4,7 +4,7 @@ use super::escape::printable;
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 
-/// Sanitizes a cell: line breaks would break the row, and other control characters could manipulate the
+/// Sanitizes a table cell: line breaks would break the row, and other control characters could manipulate the
 /// terminal.
 fn flat(cell: impl AsRef<str>) -> String {
     printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "), "")

@@ -15,10 +15,11 @@ pub(crate) struct StatusView<'a> {
     version: &'a str,
     cluster_id: &'a str,
     generation: u64,
-    /// The log index that each node has seen. Present only while the cluster is on hold.
+    /// The Raft log index that each node has seen. Present only while the cluster is on hold: read-only
+    /// because the schedulers' log lacks entries that nodes have acted on.
     #[serde(skip_serializing_if = "Option::is_none")]
     hold: Option<&'a BTreeMap<String, u64>>,
-    /// The nodes that schedulers reject, each with the reason.
+    /// The nodes that the schedulers refuse to serve, each with the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     refused_nodes: BTreeMap<&'a str, &'a str>,
     cluster_cidr: &'a str,
@@ -65,7 +66,8 @@ impl Counts {
 }
 
 impl<'a> StatusView<'a> {
-    /// Builds the view from a status response, with node and task counts if those lists are given.
+    /// Builds the `cluster status` output from a status response, with node and task counts if those lists
+    /// are given.
     pub(crate) fn of(
         status: &'a StatusResponse,
         nodes: Option<&'a [Object]>,
@@ -90,7 +92,8 @@ impl<'a> StatusView<'a> {
     }
 }
 
-/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first peer that has one.
+/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first other scheduler
+/// that has one.
 fn cluster_id(status: &StatusResponse) -> &str {
     let others = status.schedulers.iter().map(|one| &one.cluster_id);
     std::iter::once(&status.cluster_id).chain(others).find(|id| !id.is_empty()).map_or("", String::as_str)
@@ -100,8 +103,8 @@ fn is_member(status: &StatusResponse, scheduler: &SchedulerStatus) -> bool {
     scheduler.reachable && !scheduler.cluster_id.is_empty() && scheduler.cluster_id == cluster_id(status)
 }
 
-/// Returns the nodes that schedulers reject, with reasons. If the cluster has a leader, only rejections by
-/// its members count.
+/// Returns the nodes that schedulers refuse to serve, with reasons. If the cluster has a leader, schedulers
+/// that don't belong to the cluster are ignored.
 fn refused_nodes(status: &StatusResponse) -> BTreeMap<&str, &str> {
     let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
     schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
@@ -117,8 +120,8 @@ pub(crate) fn has_leader(status: &StatusResponse) -> bool {
     has_quorum(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
 }
 
-/// Whether the cluster is fully healthy: it has a leader, isn't on hold, and all schedulers and nodes are
-/// available.
+/// Whether the cluster is fully healthy: it has a leader, isn't on hold (read-only because its Raft log is
+/// outdated), and all schedulers and nodes are available.
 pub(crate) fn is_healthy(status: &StatusResponse, nodes: &[Object]) -> bool {
     let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
     let is_complete = status.schedulers.iter().all(|one| is_member(status, one));

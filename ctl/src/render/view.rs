@@ -14,7 +14,7 @@ use crate::manifest::API_VERSION;
 use crate::object::Object;
 use serde::Serialize;
 
-/// The `kind: List` envelope for several objects.
+/// The `kind: List` envelope for several API objects in JSON or YAML output.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListView<'a> {
@@ -24,13 +24,13 @@ pub(crate) struct ListView<'a> {
 }
 
 impl<'a> ListView<'a> {
-    /// Wraps objects in a list, preserving their order.
+    /// Wraps API objects in a `kind: List` envelope, preserving their order.
     pub(crate) fn of(items: &'a [Object]) -> ListView<'a> {
         ListView { api_version: API_VERSION, kind: "List", items }
     }
 }
 
-/// A watch event printed by `get -w`: an object that was changed or removed.
+/// A watch event printed by `get -w`: an API object that was changed or removed.
 #[derive(Serialize)]
 pub(crate) struct ChangeView<'a> {
     #[serde(flatten)]

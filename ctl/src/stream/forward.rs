@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Capacity of the channel toward the task, in messages.
+/// Capacity, in messages, of the queue of port-forwarded data on its way to the task.
 const REQUEST_QUEUE_CAPACITY: usize = 16;
 /// Maximum number of data bytes per gRPC message.
 const CHUNK_BYTES: usize = 32 << 10;

@@ -13,8 +13,8 @@ const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
 /// Progress callback, called with the total number of bytes sent so far.
 pub(crate) type ProgressCallback = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// Streams a file in chunks. On a read error, calls `unread` and ends the stream early; the scheduler detects
-/// the short upload.
+/// Streams a file in chunks. On a read error, calls `on_error` and ends the stream early; the scheduler
+/// detects the truncated upload.
 pub(crate) fn file_chunks(
     file: File,
     on_progress: ProgressCallback,

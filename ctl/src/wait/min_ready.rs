@@ -18,14 +18,14 @@ pub(super) struct MinReadyTracker {
     has_checked: bool,
     /// Whether a rollout was observed, in which case the scheduler enforces `minReady`.
     is_update: bool,
-    /// The tasks' total restart count, and the elapsed wait time at which they pass if that count doesn't
-    /// change.
+    /// The tasks' total restart count, and the time since the wait started at which they will have been ready
+    /// for long enough, unless that count changes.
     due: Option<(u64, Duration)>,
 }
 
 impl MinReadyTracker {
-    /// Records the observed state, and returns whether the goal has been met for long enough. `waited` is the
-    /// time since the wait started.
+    /// Records the workload's observed state, and returns whether its tasks have been ready for long enough.
+    /// `waited` is the time since the wait started.
     pub(super) fn observe(
         &mut self,
         wanted: &WaitGoal,

@@ -18,7 +18,8 @@ use tar::EntryType;
 
 /// File name prefix that marks a path as deleted in a layer archive (OCI image specification, "Whiteouts").
 const WHITEOUT_PREFIX: &str = ".wh.";
-/// In a layer's archive, a file of this name marks its directory as opaque.
+/// In an OCI layer archive, a file of this name marks its directory as opaque: it hides the directory's
+/// contents in lower layers.
 const OPAQUE_FILE: &str = ".wh..wh..opq";
 /// Kernel limit on the size of an xattr value, and of a file's list of xattr names (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
@@ -28,26 +29,26 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 pub struct WritableLayer {
     /// The overlay's upper directory.
     pub upper: OwnedFd,
-    /// The unpacked layers of the image, lowest first.
+    /// The unpacked layers of the container image, lowest first.
     pub layers: Vec<PathBuf>,
     /// Absolute paths that Dray created for the container, such as mount points and `/etc/hosts`. They are
     /// excluded from exports.
     pub injected_paths: Vec<PathBuf>,
 }
 
-/// How a path differs from the image.
+/// How a path in a container's filesystem differs from its container image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// The path does not exist in the image.
+    /// The container created a path that does not exist in its container image.
     Added,
     /// The container modified the file, or something in the directory.
     Changed,
-    /// The container deleted a path that exists in the image.
+    /// The container deleted a path that exists in its container image.
     Deleted,
 }
 
 impl WritableLayer {
-    /// Lists all changes relative to the image, keyed by absolute path.
+    /// Lists the container's filesystem changes relative to its container image, keyed by absolute path.
     pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, ChangeKind>> {
         let mut changes = BTreeMap::new();
         self.visit(|Difference { path, entry, image, replaces }| {
@@ -65,7 +66,7 @@ impl WritableLayer {
         Ok(changes)
     }
 
-    /// Writes the layer as a tar archive in the OCI layer format.
+    /// Writes the container's writable layer as a tar archive in the OCI layer format.
     ///
     /// # Errors
     /// Fails on I/O errors, or if a file name starts with the reserved prefix `.wh.`.
@@ -84,7 +85,8 @@ impl WritableLayer {
         })
     }
 
-    /// Drops directories that changed only because Dray injected a path below them.
+    /// Removes directories from `changes` that changed only because Dray created a path below them, such as a
+    /// mount point or `/etc/hosts`.
     fn drop_injected_parents(&self, changes: &mut BTreeMap<PathBuf, ChangeKind>) {
         for parent in self.injected_paths.iter().flat_map(|provided| provided.ancestors()) {
             let next = changes.range(parent.to_owned()..).nth(1);

@@ -20,31 +20,34 @@ pub(crate) struct Difference<'a> {
     pub(crate) path: &'a Path,
     /// The file visible in the container, or a whiteout.
     pub(crate) entry: &'a FileEntry,
-    /// The image's entry at this path, if any.
+    /// The container image's file or directory at this path, if any.
     pub(crate) image: Option<&'a LowerEntry>,
-    /// Whether this is a directory that hides the image's directory at the same path. All of its entries
-    /// follow as differences.
+    /// Whether this is a directory that hides the container image's directory at the same path. Everything in
+    /// it is then reported as a difference too.
     pub(crate) replaces: bool,
 }
 
 type DifferenceVisitor<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
 
-/// The image's entry at one path. Image layers are immutable, so path-based access is safe.
+/// A file or directory in a container image's layers (the overlayfs lower layers). The layers are immutable,
+/// so accessing it by path is free of symlink races.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct LowerEntry {
-    /// The file or directory in the highest layer that has it.
+    /// The file or directory in the highest container image layer that has it.
     top: PathBuf,
-    /// The directories of the layers that are merged at the path, highest first. Empty for a file.
+    /// The directories of the container image layers that overlayfs merges at this path, highest first. Empty
+    /// for a file.
     directories: Vec<PathBuf>,
 }
 
-/// A directory of the upper layer.
+/// A directory of the overlayfs upper layer (the container's writable layer).
 struct MergedDir {
-    /// The image's entry at this directory's path.
+    /// The container image's file or directory at this directory's path.
     image: LowerEntry,
-    /// The image contents visible in this directory, after applying opaque markers and redirects.
+    /// The container image's contents that are visible in this directory, after applying overlayfs opaque
+    /// markers and redirects.
     shown: LowerEntry,
-    /// See [`Difference::replaces`].
+    /// Whether this directory hides the container image's directory at the same path.
     replaces: bool,
 }
 
@@ -77,8 +80,8 @@ pub(crate) fn differences(
     })
 }
 
-/// Resolves which image contents are visible in an upper-layer directory, honoring opaque markers and
-/// redirects.
+/// Resolves which of the container image's contents are visible in an overlayfs upper-layer directory,
+/// honoring opaque markers and redirects.
 fn shown_in(directory: &File, name: &OsStr, parent: &LowerEntry, root: &LowerEntry) -> Option<LowerEntry> {
     if is_opaque(directory) {
         return None;
@@ -91,7 +94,8 @@ fn shown_in(directory: &File, name: &OsStr, parent: &LowerEntry, root: &LowerEnt
     })
 }
 
-/// Visits the image files inside a renamed directory, except those in the sorted list `covered`.
+/// Visits the container image's files inside a directory that the container renamed, except those in the
+/// sorted list `covered`.
 fn visit_renamed(
     parent: &Path,
     merged: &MergedDir,
@@ -111,7 +115,8 @@ fn visit_renamed(
 }
 
 impl LowerEntry {
-    /// Looks up `name` in this image directory, honoring whiteouts and opaque directories.
+    /// Looks up `name` in this container image directory, honoring overlayfs whiteouts and opaque
+    /// directories.
     fn find(&self, name: &OsStr) -> Option<LowerEntry> {
         let mut directories = Vec::new();
         for path in self.directories.iter().map(|directory| directory.join(name)) {
@@ -129,7 +134,7 @@ impl LowerEntry {
         Some(LowerEntry { top: directories.first()?.clone(), directories })
     }
 
-    /// Lists the entries of this image directory, merged across layers.
+    /// Lists the file names in this container image directory, merged across layers.
     pub(crate) fn names(&self) -> io::Result<BTreeSet<OsString>> {
         let mut all = BTreeSet::new();
         for directory in &self.directories {

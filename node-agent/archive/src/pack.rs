@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header};
 
-/// Returns the top-level name of `source` in its archive. Empty if only a directory's contents are copied, as
-/// in `/etc/.`.
+/// Returns the name under which the path `source` is stored at the top of its tar archive. Empty if only a
+/// directory's contents are copied, as in `/etc/.`.
 #[must_use]
 pub fn top_name(source: &str) -> &str {
     match source.trim_end_matches('/').rsplit('/').next() {
@@ -51,7 +51,7 @@ impl<W: Write> Packer<W> {
         Packer { archive: Builder::new(archive), linked: BTreeMap::new() }
     }
 
-    /// Adds one file. Sockets are skipped because tar cannot represent them.
+    /// Adds one file to the tar archive. Sockets are skipped because tar cannot represent them.
     pub(crate) fn add(&mut self, path: &Path, FileEntry { stat, content }: &FileEntry) -> io::Result<()> {
         match content {
             FileContent::Regular(file) => self.add_regular(path, stat, file),
@@ -66,7 +66,7 @@ impl<W: Write> Packer<W> {
         }
     }
 
-    /// Adds an entry without content.
+    /// Adds a tar entry without content, such as a directory or device.
     pub(crate) fn add_empty(&mut self, path: &Path, stat: &Stat, kind: EntryType) -> io::Result<()> {
         let mut header = header(stat, kind);
         header.set_device_major(major(stat.st_rdev))?;

@@ -27,7 +27,7 @@ use tar::{Archive, Entry, EntryType, Header};
 pub struct Destination<'a> {
     /// As in cp(1): an existing directory to copy into, or else the path of the copy.
     pub path: &'a Path,
-    /// The source's [`crate::top_name`].
+    /// The name of the copied file or directory at the top of the tar archive (see [`crate::top_name`]).
     pub name: &'a str,
     /// Whether to apply the owners recorded in the archive.
     pub owners: bool,
@@ -53,19 +53,21 @@ pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf
     tree.finish()
 }
 
-/// State of an extraction in progress.
+/// State of a tar extraction in progress.
 struct Unpacker<'a> {
     to: Destination<'a>,
     /// The directory to extract into.
     root: File,
-    /// The name of the copy inside `root`. Empty if the source's contents go directly into `root`.
+    /// The name that the extracted file or directory gets inside `root`. Empty if a directory's contents go
+    /// directly into `root`.
     top: PathBuf,
     /// Whether the destination ends with a slash and does not exist, which requires the source to be a
     /// directory.
     wants_directory: bool,
     /// Temporary name under which each file is written before it is renamed into place.
     temporary: String,
-    /// New directories. Their modes are applied last, because a mode may forbid writing.
+    /// Directories that the extraction created. Their modes are applied last, because a mode may forbid
+    /// writing.
     directories: Vec<(PathBuf, Header)>,
     skipped: Vec<PathBuf>,
 }

@@ -58,7 +58,7 @@ impl FileEntry {
         Ok(FileEntry { stat, content })
     }
 
-    /// The open file or directory.
+    /// Returns the open handle of a regular file or directory, or `None` for other file types.
     pub(crate) fn file(&self) -> Option<&File> {
         match &self.content {
             FileContent::Directory(file) | FileContent::Regular(file) => Some(file),

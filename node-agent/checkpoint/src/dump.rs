@@ -1,4 +1,4 @@
-//! Dumps a running container into a directory of images.
+//! Dumps a running container into a directory of CRIU images.
 //!
 //! ```text
 //! CRIU starts ─► freeze ─► frozen() ─► CRIU dumps ─► freeze again ─► held() ─┬─ Kill: all killed, then thawed
@@ -48,7 +48,7 @@ const DUMP_LOG_FILE: &str = "dump.log";
 /// Name and contents of the CRIU config file for options that RPC cannot set. By default, CRIU looks for a
 /// build ID in the first page of each open file, which needs a disk read if the page is not cached
 /// (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files. Validating the size is enough,
-/// because the target has the same container image and receives all other files with the task.
+/// because the target node has the same container image and receives all other files with the task.
 const CRIU_CONFIG: (&str, &str) = ("criu.conf", "file-validation filesize\n");
 
 /// What to do with a container once its dump is complete.
@@ -61,21 +61,21 @@ pub enum PostDumpAction {
     Keep,
 }
 
-/// Callbacks that run at fixed points of a dump while CRIU waits.
+/// Callbacks that run at fixed points of a CRIU dump while CRIU waits.
 pub struct DumpHooks<'a> {
-    /// Called when CRIU is ready and the container is still running. A refusal aborts the dump with no side
-    /// effects.
+    /// Called when CRIU is ready to dump and the container is still running. An error aborts the dump with no
+    /// side effects.
     pub ready: &'a mut dyn FnMut() -> Result<(), HookRefusal>,
     /// Called right after the container is frozen, before CRIU touches it. The hook blocks the container's
-    /// ingress traffic, copies the memory to exclude from the dump, and returns the ranges of that memory. A
-    /// refusal aborts the dump.
+    /// ingress traffic, copies the memory to exclude from the dump, and returns the address ranges of that
+    /// memory. An error aborts the dump.
     pub frozen: &'a mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>,
-    /// Called when the images are complete and the container is still frozen. Decides whether to kill or keep
-    /// the container, and may block indefinitely.
+    /// Called when the CRIU images are complete and the container is still frozen. Decides whether to kill or
+    /// keep the container, and may block indefinitely.
     pub held: &'a mut dyn FnMut(&DumpPhases) -> PostDumpAction,
 }
 
-/// The duration of each completed phase of a dump.
+/// The duration of each completed phase of a CRIU dump.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DumpPhases {
     /// Time from starting CRIU until the `ready` hook returned. The container was still running.
@@ -84,15 +84,15 @@ pub struct DumpPhases {
     pub freeze: Duration,
     /// Time that CRIU took to dump the frozen container.
     pub dump: Duration,
-    /// The part of `dump` that CRIU spent waiting for the verification snapshot, against which the restored
-    /// container is compared.
+    /// The part of `dump` that CRIU spent waiting for Dray to record the process state against which the
+    /// restored container is compared.
     pub snapshot: Duration,
-    /// Whether the memory that the caller transfers itself was excluded from the dump. If not, the images
-    /// contain it too.
+    /// Whether the memory that the caller transfers itself was excluded from the dump. If not, the CRIU
+    /// images contain it too.
     pub memory_excluded: bool,
     /// Time spent in the `held` hook, deciding whether to kill or keep the container.
     pub held: Duration,
-    /// Time to kill the container or detach from it.
+    /// Time to kill the container, or for CRIU to detach from it, after the dump.
     pub finish: Duration,
 }
 
@@ -113,14 +113,14 @@ pub enum DumpOutcome {
 /// otherwise unchanged.
 #[derive(Debug, Error)]
 pub enum DumpError {
-    /// The image or log directory, or another path that the dump needs, is inaccessible.
+    /// The directory for CRIU's images or log, or another path that the dump needs, is inaccessible.
     #[error("failed to access {path}")]
     Directory {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    /// CRIU failed, or a hook refused.
+    /// CRIU failed, or one of the caller's hooks aborted the dump.
     #[error("failed to dump the container with init PID {init}")]
     Criu {
         init: i32,
@@ -188,8 +188,8 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     }
 }
 
-/// Returns the `--external` argument for a PID namespace that belongs to another container, if the container
-/// shares one.
+/// Returns CRIU's `--external` argument for a PID namespace that belongs to another container, if the dumped
+/// container shares one.
 fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
     if spec.shares != Some(SharedNamespaces::Processes) {
         return Ok(None);
@@ -235,14 +235,14 @@ pub(crate) fn open(dir: &Path) -> Result<File, DumpError> {
     File::open(dir).map_err(|cause| DumpError::Directory { path: dir.to_owned(), cause })
 }
 
-/// What happened to the container after the `held` hook.
+/// Whether the container was killed or kept after its dump, as the `held` hook decided.
 #[derive(Debug, Clone, Copy)]
 enum AppliedAction {
     Killed,
     Kept,
 }
 
-/// The state of a dump in progress.
+/// The state of a CRIU dump in progress.
 struct DumpRun<'a> {
     spec: &'a DumpSpec,
     hooks: DumpHooks<'a>,
@@ -294,7 +294,7 @@ impl<'a> DumpRun<'a> {
         }
     }
 
-    /// Handles `pre-dump`: freezes the container, which stays stopped from here on.
+    /// Handles CRIU's `pre-dump` notification: freezes the container, which stays stopped from here on.
     fn freeze(&mut self) -> HookResult {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
@@ -314,7 +314,8 @@ impl<'a> DumpRun<'a> {
         Ok(())
     }
 
-    /// Starts taking the verification snapshot, once CRIU has seized all threads but not yet modified them.
+    /// Starts recording the process state that the restored container will be compared with, once CRIU has
+    /// seized all threads but not yet modified them.
     fn start_snapshot(&mut self) -> HookResult {
         let started = Instant::now();
         let capture = self.seizing.take().map(|seizing| seizing.finish(self.spec));
@@ -334,8 +335,8 @@ impl<'a> DumpRun<'a> {
         Ok(())
     }
 
-    /// Excludes the caller-transferred memory from the dump, once CRIU has seized all threads and is about to
-    /// read their memory.
+    /// Excludes the memory that the caller transfers itself from the dump, once CRIU has seized all threads
+    /// and is about to read their memory.
     fn exclude_memory(&mut self, criu: i32) -> HookResult {
         if self.excluded.is_empty() {
             return Ok(());
@@ -346,8 +347,9 @@ impl<'a> DumpRun<'a> {
         Ok(())
     }
 
-    /// Handles `post-dump`: finalizes the images, then kills or keeps the container. CRIU thawed the cgroup
-    /// after seizing the threads, so it is refrozen here to keep them stopped even if CRIU is killed.
+    /// Handles CRIU's `post-dump` notification: finalizes the CRIU images, then kills or keeps the container.
+    /// CRIU thawed the cgroup after seizing the threads, so it is refrozen here to keep them stopped even if
+    /// CRIU is killed.
     fn hold(&mut self) -> HookResult {
         self.loopback.iter_mut().for_each(LoopbackBlock::unblock);
         self.phases.dump = self.lap();

@@ -22,7 +22,8 @@ use dray_linux::bpf::{self, IteratorScope, insn};
 const USER_CS_64: u64 = 0x33;
 const STOP_SIGNALS: u64 = 1 << (libc::SIGSTOP - 1) | 1 << (libc::SIGTSTP - 1);
 
-/// Loads the BPF iterator program on first use. Loading is slow, so call this before freezing a container.
+/// Loads the BPF iterator that reads each thread's CPU mode and pending signals, on first use. Loading is
+/// slow, so call this before freezing a container.
 pub(crate) fn prepare() -> Option<&'static OwnedFd> {
     static PROGRAM: OnceLock<Option<OwnedFd>> = OnceLock::new();
     let load = || {

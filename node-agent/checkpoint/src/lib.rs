@@ -1,14 +1,15 @@
 //! Checkpoint and restore of containers. This crate has the dump and restore sequences, and re-exports the crates in its
 //! subdirectories.
 //!
-//! It knows one machine and no cluster, and never decides whether a container may run. After a dump, the container stays frozen
-//! until the caller kills or resumes it. A restored container waits until the caller releases it.
+//! It works on one machine, knows nothing of the cluster, and never decides whether a container may run.
+//! After a dump, the container stays frozen until the caller kills or resumes it. A restored container waits
+//! until the caller releases it.
 //!
 //! | crate | purpose |
 //! | --- | --- |
-//! | [`checkpoint_inspect`] | preflight checks, image validation, verification after a restore |
+//! | [`checkpoint_inspect`] | preflight checks, validation of CRIU images, verification after a restore |
 //! | [`checkpoint_fixups`] | preserves what CRIU would lose |
-//! | [`checkpoint_memory`] | dirty page tracking, the page store, the pager |
+//! | [`checkpoint_memory`] | dirty page tracking, storage of received pages, the userfaultfd handler |
 //! | [`checkpoint_files`] | incremental copies of directory trees |
 //! | [`checkpoint_criu`] | runs CRIU, and speaks its RPC protocol |
 //! | [`checkpoint_process`] | the freezer, ptrace and syscall injection, which all of the above use |

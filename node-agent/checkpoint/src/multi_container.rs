@@ -44,7 +44,8 @@ pub fn dump_containers(
     })
 }
 
-/// Dumps the main container and drives the secondary containers through the same phases in lockstep.
+/// Dumps the task's main container, and drives the dumps of its other containers through the same phases in
+/// lockstep.
 fn dump_main(
     criu: &Criu,
     main: &DumpSpec,
@@ -83,10 +84,11 @@ fn dump_main(
     dump(criu, main, DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held })
 }
 
-/// Handle to the thread that dumps one secondary container.
+/// Handle to the thread that dumps one of a task's containers other than the main one, such as a sidecar.
 struct SecondaryDump<'a> {
     spec: &'a DumpSpec,
-    /// Receives one message when CRIU is ready and another when the images are complete.
+    /// Receives one message when CRIU is ready to dump the container and another when its CRIU images are
+    /// complete.
     reached: Receiver<()>,
     proceed: Sender<ExcludedMemory>,
     action: Sender<PostDumpAction>,

@@ -1,4 +1,4 @@
-//! Restores a container from a directory of images. The container becomes a child of the caller.
+//! Restores a container from a directory of CRIU images. The container becomes a child of the caller.
 //!
 //! ```text
 //! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─►
@@ -11,9 +11,9 @@
 //! container is frozen before CRIU detaches and verified afterwards. From then on, the freezer keeps it
 //! stopped.
 //!
-//! The caller is the shim. The restored init starts as a child of CRIU and is reparented to the shim, a child
-//! subreaper, when CRIU exits. (CRIU could create init as its own sibling, but it would then ptrace init
-//! until the end of the restore, which would prevent syscall injection while init is held.)
+//! The caller is the container's shim. The restored init starts as a child of CRIU and is reparented to the
+//! shim, a child subreaper, when CRIU exits. (CRIU could create init as its own sibling, but it would then
+//! ptrace init until the end of the restore, which would prevent syscall injection while init is held.)
 //!
 //! CRIU starts in a cgroup namespace rooted at the container's cgroup, and the container inherits that
 //! namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer do not affect
@@ -53,7 +53,7 @@ const RESTORE_LOG_FILE: &str = "restore.log";
 /// pipe.
 pub type StdioFds<'a> = [Option<BorrowedFd<'a>>; 3];
 
-/// A restore whose CRIU process is already running and waiting for the images.
+/// A restore whose CRIU process is already running and waiting for the checkpoint's image files.
 #[derive(Debug)]
 pub struct PreparedRestore {
     spec: RestoreSpec,
@@ -73,11 +73,12 @@ pub struct RestoredContainer {
     /// PID of the container's init, which is a child of the caller.
     pub init: i32,
     pub phases: RestorePhases,
-    /// Restrictions of this node that the dumped container lacked and that image validation added.
+    /// Security restrictions of this node that the dumped container lacked and that were added to its CRIU
+    /// images.
     pub added_restrictions: BTreeSet<AddedRestriction>,
 }
 
-/// The duration of each phase of a restore.
+/// The duration of each phase of a CRIU restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestorePhases {
     /// Time from the restore request until the container was fully restored, excluding the `setup-namespaces`
@@ -87,7 +88,7 @@ pub struct RestorePhases {
     pub network: Duration,
     /// Time spent in the `post-restore` and `post-resume` hooks, before the container ran.
     pub held: Duration,
-    /// Time from the end of the last hook until the container was running.
+    /// Time from the end of the last CRIU hook until the restored container was running.
     pub resume: Duration,
 }
 
@@ -104,23 +105,24 @@ pub enum RestoreError {
     },
     #[error("failed to become a child subreaper")]
     Subreaper(#[source] io::Error),
-    /// The dump manifest could not be read, or it lists a mount that the restore does not provide.
+    /// The dump manifest (Dray's metadata next to the CRIU images) could not be read, or it lists a mount
+    /// that the restore does not provide.
     #[error("failed to load the dump manifest")]
     Manifest(#[from] DumpManifestError),
     /// CRIU's list of file locks could not be read.
     #[error("failed to determine the container's file locks")]
     Locks(#[from] LockError),
-    /// The images are malformed or request more privileges than the container is allowed.
+    /// The CRIU images are malformed or request more privileges than the container is allowed.
     #[error("the task's CRIU images failed validation on this node")]
     Validation(#[from] ImageValidationError),
     #[error("failed to prepare the CRIU images for restore")]
     Image(#[from] ImagePatchError),
     #[error("failed to join the namespaces of the task's main container")]
     Join(#[source] io::Error),
-    /// The restored container failed verification.
+    /// The restored container failed the check against its sandbox and its state before the dump.
     #[error(transparent)]
     Verify(VerifyError),
-    /// CRIU failed, or a hook refused.
+    /// CRIU failed, or a hook aborted the restore.
     #[error("failed to restore the container from {images}")]
     Criu {
         images: PathBuf,
@@ -129,7 +131,7 @@ pub enum RestoreError {
     },
 }
 
-/// Starts CRIU for a restore ahead of time, before the images are available. Makes the caller a child
+/// Starts CRIU for a restore ahead of time, before the CRIU images are available. Makes the caller a child
 /// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
 pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
     set_child_subreaper(true).map_err(|errno| RestoreError::Subreaper(errno.into()))?;
@@ -184,17 +186,17 @@ impl PreparedRestore {
         self.session.pid()
     }
 
-    /// Sets the init PID of the container whose namespaces this container shares. That container's restore
-    /// must have reached `setup-namespaces`.
+    /// Sets the init PID of the task's main container, whose namespaces this container shares. The main
+    /// container's restore must have reached CRIU's `setup-namespaces` hook.
     pub fn set_main_init(&mut self, main: i32) {
         self.main_init = Some(main);
     }
 
     /// Restores the container and returns once it is running.
     ///
-    /// `hook` is called for every CRIU notification and may block indefinitely. A refusal aborts the restore.
-    /// Init is placed in the container's cgroups before the `setup-namespaces` hook, and no container code
-    /// runs until the `post-resume` hook returns.
+    /// `hook` is called for every CRIU notification and may block indefinitely. An error from it aborts the
+    /// restore. Init is placed in the container's cgroups before the `setup-namespaces` hook, and no
+    /// container code runs until the `post-resume` hook returns.
     ///
     /// The restored init has no parent-death signal, even if it had one when dumped. Use [`set_parent_death_signal`]
     /// to set it again.

@@ -4,20 +4,20 @@ use dray_model::spec::{RestartMode, RestartPolicy};
 use dray_model::task::Exit;
 use std::time::Duration;
 
-/// Returns the restart delay after the given number of consecutive exits. The delay doubles from
-/// `policy.backoff` up to `policy.backoff_max`.
+/// Returns the delay before restarting a container after the given number of consecutive exits. The delay
+/// doubles from `policy.backoff` up to `policy.backoff_max`.
 pub fn delay(policy: &RestartPolicy, consecutive_exits: u32) -> Duration {
     let doublings = consecutive_exits.saturating_sub(1).min(31);
     policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
 }
 
-/// Returns the end of the backoff that started at `since_ms`, in Unix milliseconds.
+/// Returns when a container's restart backoff that started at `since_ms` ends, in Unix milliseconds.
 pub(crate) fn restart_at_ms(policy: &RestartPolicy, consecutive_exits: u32, since_ms: u64) -> u64 {
     since_ms.saturating_add(u64::try_from(delay(policy, consecutive_exits).as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether the policy restarts a container after this exit. `ill` means that the container was stopped
-/// because its health check failed.
+/// Whether the restart policy restarts a container after this exit. `unhealthy` means that the container was
+/// stopped because its health check failed.
 pub fn should_restart(policy: &RestartPolicy, exit: &Exit, unhealthy: bool) -> bool {
     match policy.mode {
         RestartMode::Always => true,

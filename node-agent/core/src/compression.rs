@@ -7,23 +7,24 @@
 use crate::rate::rate;
 use std::time::Duration;
 
-/// While compression is off, one chunk in this many is compressed as a probe.
+/// While compression is off, one chunk in this many is still compressed, to measure whether compression would
+/// pay off.
 const PROBE_EVERY: u32 = 32;
-/// Minimum compressed throughput, in percent of the raw throughput. The margin pays for the CPU time that
-/// compression takes from tasks.
+/// Minimum throughput with compression, in percent of the throughput without it, for a transfer to use
+/// compression. The margin pays for the CPU time that compression takes from tasks.
 const MIN_SPEEDUP_PERCENT: u64 = 125;
 
-/// Whether a chunk is sent raw or compressed.
+/// Whether a chunk of transferred data is sent raw or compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkEncoding {
     Raw,
     Compressed,
 }
 
-/// Chooses the encoding of each chunk from the throughput measured on one stream.
+/// Decides whether to compress each chunk of a transfer, from the throughput measured on one stream.
 #[derive(Debug, Clone, Default)]
 pub struct AdaptiveCompression {
-    /// Link throughput in bytes per second, once measured.
+    /// Network throughput in bytes per second, once measured.
     link: Option<u64>,
     /// Compressor throughput in input bytes per second, once measured.
     compressor: Option<u64>,
@@ -40,13 +41,13 @@ impl AdaptiveCompression {
         Self { disabled: true, ..Self::default() }
     }
 
-    /// Starts from a known link throughput in bytes per second, if there is one.
+    /// Starts from a known network throughput in bytes per second, if there is one.
     #[must_use]
     pub fn with_link_rate(link: Option<u64>) -> Self {
         Self { link, ..Self::default() }
     }
 
-    /// Records a throughput sample. The link must have been busy for all of `took`.
+    /// Records a sample of network throughput. The connection must have been busy for all of `took`.
     pub fn record_sent(&mut self, bytes: u64, took: Duration) {
         self.link = Some(mean(self.link, rate(bytes, took)));
     }
@@ -58,7 +59,7 @@ impl AdaptiveCompression {
         self.compressor = Some(mean(self.compressor, rate(from_bytes, took)));
     }
 
-    /// Chooses the encoding of the next chunk.
+    /// Decides whether to compress the next chunk of the stream.
     pub fn choose(&mut self) -> ChunkEncoding {
         let Some(link) = self.link.filter(|_| !self.disabled) else { return ChunkEncoding::Raw };
         if self.is_compression_faster(link) {

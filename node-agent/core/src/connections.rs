@@ -1,4 +1,5 @@
-//! Decides how many parallel connections a transfer uses: adds connections while throughput improves.
+//! Decides how many parallel connections a transfer between nodes uses: adds connections while throughput
+//! improves.
 //!
 //! Each connection is limited by one encrypting thread, one decrypting thread and one window of data in
 //! flight. Another connection helps only if the link can carry more than that.
@@ -8,14 +9,15 @@ use std::time::Duration;
 
 /// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES: u64 = 64 << 20;
-/// Throughput that the latest connection must achieve, in percent of the previous throughput, before another
-/// is opened.
+/// Throughput that a transfer must reach after adding a connection, in percent of the previous throughput,
+/// before it opens another.
 const MIN_SPEEDUP_PERCENT: u64 = 120;
-/// Default limit on connections. The default is further capped at one connection per `CPUS_PER_CONNECTION` CPUs.
+/// Default limit on a transfer's parallel connections. The default is further capped at one connection per
+/// `CPUS_PER_CONNECTION` CPUs.
 const DEFAULT_MAX_CONNECTIONS: u32 = 4;
 const CPUS_PER_CONNECTION: u32 = 2;
 
-/// Decides when a transfer opens another connection.
+/// Decides when a transfer between nodes opens another parallel connection.
 #[derive(Debug, Clone)]
 pub struct ConnectionScaler {
     open: u32,
@@ -27,8 +29,8 @@ pub struct ConnectionScaler {
 }
 
 impl ConnectionScaler {
-    /// Starts with one connection. `configured` is the maximum from the node's configuration. A rate-limited
-    /// transfer never uses more than one.
+    /// Starts a transfer with one connection. `configured` is the maximum number of connections from the
+    /// node's configuration. A rate-limited transfer never uses more than one.
     pub fn new(cpus: u32, configured: Option<u32>, is_limited: bool) -> ConnectionScaler {
         let most = configured.unwrap_or((cpus / CPUS_PER_CONNECTION).clamp(1, DEFAULT_MAX_CONNECTIONS));
         ConnectionScaler {

@@ -27,35 +27,42 @@ use estimate::Rates;
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// Minimum freeze time that another round must save once the downtime budget is met.
+/// Minimum freeze time that another pre-copy round must save to be worth running once the downtime budget is
+/// met.
 const MIN_ROUND_GAIN: Duration = Duration::from_millis(3);
-/// Maximum number of extra rounds that shorten a freeze which already fits the downtime budget.
+/// Maximum number of extra pre-copy rounds to shorten a freeze that already fits the downtime budget.
 const MAX_EXTRA_ROUNDS: u32 = 4;
-/// A round makes progress if the remaining data shrinks to this percentage of the previous round's.
+/// A pre-copy round makes progress if the data left to send shrinks to this percentage of the previous
+/// round's.
 const SHRINK_PERCENT: u32 = 85;
-/// CPU quota at each throttle step, in permille of the task's unthrottled usage.
+/// The successive CPU quotas that slow a task down so that pre-copy converges, in permille of the task's
+/// unthrottled usage.
 const THROTTLE_STEPS: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
-/// Time and number of rounds without progress at the last throttle step after which the migration is
-/// canceled.
+/// Time and number of pre-copy rounds without progress, with the task's CPU fully throttled, after which the
+/// migration is canceled.
 const STUCK_TIME: Duration = Duration::from_secs(10);
 const STUCK_ROUNDS: u32 = 3;
-/// Bandwidth assumed until the first measurement, in bytes per second (1 Gbit/s).
+/// Bandwidth to a migration's target node that is assumed until the first measurement, in bytes per second (1
+/// Gbit/s).
 pub const ASSUMED_BANDWIDTH: u64 = 125_000_000;
 /// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured.
 pub const ASSUMED_FREEZE_OVERHEAD: Duration = Duration::from_millis(50);
-/// Minimum time between throttle steps when files dominate. A file written in the last second must be read
-/// again even if it has not changed since, so the effect of throttling only shows after that second.
+/// Minimum time between reductions of a migrating task's CPU quota when most of the data left to send is
+/// files. A file written in the last second must be read again even if it has not changed since, so the
+/// effect of throttling only shows after that second.
 const FILES_THROTTLE_INTERVAL: Duration = Duration::from_millis(1500);
-/// Pause between rounds that mostly read files.
+/// Pause between pre-copy rounds that mostly read files.
 const FILES_PAUSE: Duration = Duration::from_millis(100);
-/// Pause between rounds while a task waits for its migration group.
+/// Pause between pre-copy rounds while a task waits for the other tasks of its migration group, which are
+/// frozen together.
 const GROUP_WAIT_PAUSE: Duration = Duration::from_millis(50);
-/// Pause between rounds that find few changes.
+/// Pause between pre-copy rounds that find few changes.
 const ROUND_PAUSE: Duration = Duration::from_millis(2);
-/// How long past its own timeout a task waits for its migration group.
+/// How long past its own pre-copy timeout a task waits for the other tasks of its migration group, which are
+/// frozen together.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
 
-/// Whether the source may freeze the task.
+/// Whether a migration's source node may freeze the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FreezePermission {
     /// Freeze as soon as pre-copy has converged.
@@ -70,17 +77,17 @@ pub enum FreezePermission {
 /// The next step of the pre-copy loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrecopyAction {
-    /// Send the pending data, then scan again.
+    /// Send the changed memory and files to the target node, then scan for changes again.
     Send {
-        /// Minimum time between the previous scan and the next.
+        /// Minimum time between the previous scan for changed memory and files and the next.
         pause: Duration,
     },
     /// Reduce the task's CPU quota, then continue as for [`PrecopyAction::Send`].
     Throttle {
-        /// The new quota, in permille of the task's unthrottled CPU usage.
+        /// The new CPU quota, in permille of the task's unthrottled CPU usage.
         permille: u32,
     },
-    /// Send nothing for the duration of `pause`.
+    /// Send no migration data for the duration of `pause`.
     Idle { pause: Duration },
     /// Freeze the task: the remaining data fits the downtime budget.
     Freeze,
@@ -108,20 +115,20 @@ type ActionWithReason = (PrecopyAction, Cow<'static, str>);
 pub struct PrecopyController {
     rules: PrecopyPolicy,
     speeds: Rates,
-    /// Time to send the remaining data, as estimated at the previous scan.
+    /// Time to send the remaining memory and files, as estimated after the previous pre-copy round.
     previous_remaining: Option<Duration>,
     extra_rounds: u32,
-    /// Number of throttle steps applied so far.
+    /// Number of times that the task's CPU quota has been reduced so far to make pre-copy converge.
     throttle_steps: usize,
-    /// Elapsed time at the latest throttle step or, before the first step, when the remaining data stopped
-    /// shrinking.
+    /// Time since pre-copy started at which the task's CPU quota was last reduced or, before the first
+    /// reduction, at which the data left to send stopped shrinking.
     stepped_at: Option<Duration>,
     progress: Option<Progress>,
-    /// Whether further throttling has been found to cost more than it saves.
+    /// Whether throttling the task further has been found to cost more CPU than it saves in freeze time.
     is_throttling_futile: bool,
 }
 
-/// The latest round in which the remaining data shrank at the last throttle step.
+/// The latest pre-copy round in which the data left to send shrank while the task's CPU was fully throttled.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
     remaining: Duration,
@@ -130,8 +137,8 @@ struct Progress {
 }
 
 impl PrecopyController {
-    /// Creates a controller. `bandwidth` is the rate measured by an earlier migration to the same node, if
-    /// any.
+    /// Creates the pre-copy controller for one migration. `bandwidth` is the rate measured by an earlier
+    /// migration to the same node, if any.
     pub fn new(rules: PrecopyPolicy, bandwidth: Option<u64>) -> PrecopyController {
         let speeds = Rates::new(bandwidth.unwrap_or(ASSUMED_BANDWIDTH));
         PrecopyController {
@@ -146,7 +153,7 @@ impl PrecopyController {
         }
     }
 
-    /// Current bandwidth estimate, in bytes per second.
+    /// Current estimate of the bandwidth to the migration's target node, in bytes per second.
     pub fn bandwidth(&self) -> u64 {
         self.speeds.bandwidth
     }
@@ -171,8 +178,8 @@ impl PrecopyController {
         self.rules.timeout
     }
 
-    /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a round that
-    /// runs past the timeout.
+    /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a pre-copy
+    /// round that runs past the timeout.
     pub fn cancels_on_timeout(&self) -> bool {
         !self.rules.force
     }
@@ -182,7 +189,7 @@ impl PrecopyController {
         bytes(self.effective_bandwidth(), self.send_budget(fixed))
     }
 
-    /// Decides the next step after a scan for changed memory and files.
+    /// Decides the next pre-copy step after a scan for changed memory and files.
     pub fn next(&mut self, measured: &RoundMeasurement, permission: FreezePermission) -> PrecopyDecision {
         self.speeds.update(measured);
         let estimate = self.estimate(measured);
@@ -203,17 +210,17 @@ impl PrecopyController {
         self.throttle_steps.checked_sub(1).and_then(|step| THROTTLE_STEPS.get(step)).copied().unwrap_or(1000)
     }
 
-    /// Whether the remaining data can be sent within the downtime budget. The fixed overhead is only an
-    /// estimate and no round can reduce it, so the remaining data always gets at least a quarter of the
-    /// budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
+    /// Whether the data left to migrate can be sent within the downtime budget. The freeze's fixed overhead
+    /// is only an estimate and no pre-copy round can reduce it, so sending always gets at least a quarter of
+    /// the budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
     fn fits(&self, estimate: &FreezeEstimate) -> bool {
         estimate.remaining() <= self.send_budget(estimate.fixed)
             || (self.is_throttling_futile && estimate.remaining() <= estimate.fixed)
     }
 
-    /// Whether a throttle step takes a larger share of the task's CPU than it can save of the freeze time.
-    /// Applies only if the fixed overhead dominates the freeze and uses up the budget by itself. Otherwise,
-    /// meeting the user's budget is worth the throttling.
+    /// Whether throttling a migrating task to `permille` takes a larger share of its CPU than it can save of
+    /// the freeze time. Applies only if the freeze's fixed overhead exceeds the time to send the data and
+    /// uses up the downtime budget by itself. Otherwise, meeting the user's budget is worth the throttling.
     fn is_futile(&self, permille: u32, estimate: &FreezeEstimate) -> bool {
         let (left, fixed) = (estimate.remaining(), estimate.fixed);
         fixed >= self.rules.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
@@ -262,7 +269,7 @@ impl PrecopyController {
         }
     }
 
-    /// Decides whether another round is worthwhile once the remaining data fits the downtime budget.
+    /// Decides whether another pre-copy round is worthwhile once the remaining data fits the downtime budget.
     fn shorten_freeze(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
         let pending = measured.pending_bytes();
         let round = time(pending, estimate.bandwidth);
@@ -315,7 +322,8 @@ impl PrecopyController {
         }
     }
 
-    /// Records a round at the last throttle step. Returns whether such rounds have stopped making progress.
+    /// Records a pre-copy round that ran with the task's CPU fully throttled. Returns whether such rounds
+    /// have stopped making progress.
     fn is_stuck(&mut self, remaining: Duration, now: Duration) -> bool {
         let progress = match self.progress {
             Some(last) if remaining > last.remaining * SHRINK_PERCENT / 100 => {

@@ -21,13 +21,14 @@ pub struct DiskUsage<Container> {
 }
 
 impl DiskLimits {
-    /// Whether free space has dropped enough since the last scan to measure the containers again.
+    /// Whether free disk space has dropped enough since the last scan to measure the containers' disk usage
+    /// again.
     pub fn needs_rescan(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
         let step = (self.container_bytes.min(self.reserve_bytes) / 8).max(1 << 20);
         free_bytes_then.saturating_sub(free_bytes) >= step
     }
 
-    /// Returns the containers to kill, each with a user-facing reason.
+    /// Returns the containers to kill for using too much disk space, each with a user-facing reason.
     pub fn offenders<'l, C: Ord>(
         &self,
         before: &DiskUsage<C>,
@@ -57,8 +58,8 @@ impl DiskLimits {
         offenders
     }
 
-    /// Returns the fastest-growing large container once half of the disk reserve is used up. Returns `None`
-    /// if something other than large containers is filling the disk.
+    /// Returns the large container whose disk usage grows fastest, once free space falls below half of the
+    /// amount to keep free. Returns `None` if something other than large containers is filling the disk.
     fn fastest_growing<'l, C: Ord>(&self, before: &DiskUsage<C>, now: &'l DiskUsage<C>) -> Option<&'l C> {
         let grown =
             |one: &C| now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0));
@@ -70,15 +71,15 @@ impl DiskLimits {
     }
 }
 
-/// Whether the node is under disk pressure. Pressure starts below the reserve and, to avoid flapping, ends
-/// only 25% above it.
+/// Whether the node is under disk pressure. Pressure starts when free space falls below `reserve_bytes` and,
+/// to avoid flapping, ends only 25% above it.
 pub fn is_under_pressure(was_under_pressure: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
     let margin_bytes = if was_under_pressure { reserve_bytes / 4 } else { 0 };
     free_bytes < reserve_bytes.saturating_add(margin_bytes)
 }
 
-/// Returns the desired size of the ballast file, or `None` to leave it unchanged. The agent holds this disk
-/// space and releases it so that a task can migrate off a full disk.
+/// Returns the desired size of the ballast file, or `None` to leave it unchanged. The node agent holds disk
+/// space in this file, and releases it so that a task can migrate off a full disk.
 pub fn ballast_bytes(is_task_leaving: bool, free_bytes: u64, reserve_bytes: u64) -> Option<u64> {
     if is_task_leaving && free_bytes < reserve_bytes {
         return Some(0);

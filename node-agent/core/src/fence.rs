@@ -2,8 +2,8 @@
 //!
 //! A task that is rescheduled when its node is lost runs under a lease. The leader declares a node lost only
 //! after a timeout longer than the lease, counted from the last heartbeat that it acknowledged. The lease is
-//! counted from when that heartbeat was *sent*. So the lease always expires, and the shim freezes the
-//! container, before another node may start the task.
+//! counted from when that heartbeat was *sent*. So the lease always expires, and the container's shim freezes
+//! it, before another node may start the task.
 //!
 //! When all schedulers are down, nothing can be rescheduled, and containers must keep running. An agent
 //! without a leader therefore queries the other agents before its lease expires. If more than half of all
@@ -23,15 +23,16 @@ pub fn expiry_ms(lease: Duration, sent_ms: u64) -> u64 {
     sent_ms.saturating_add(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether the lease is in its last quarter, when the agent must query the other nodes about the leader.
+/// Whether a task's lease (its time-limited right to run) is in its last quarter. The node agent must then
+/// ask the other nodes whether they have heard from a leader.
 pub fn is_expiring(lease: Duration, remaining: Duration) -> bool {
     !remaining.is_zero() && remaining <= lease / 4
 }
 
 /// Whether the other nodes' responses show that the cluster has no leader.
 ///
-/// `answers` has one entry per *other* node: `None` if the node didn't respond, otherwise the time since its
-/// last contact with a leader, if it ever had one.
+/// `responses` has one entry per *other* node: `None` if the node didn't respond, otherwise the time since
+/// its last contact with a leader, if it ever had one.
 pub fn is_outage(lease: Duration, responses: &[Option<Option<Duration>>]) -> bool {
     let all = responses.len() + 1;
     let reached = responses.iter().flatten().count() + 1;

@@ -36,7 +36,7 @@ pub enum HealthStatus {
     },
 }
 
-/// The probes of a container, from its manifest or its image.
+/// The health probes of a container, from its manifest or its container image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerProbes {
     /// The readiness probe.
@@ -48,7 +48,7 @@ pub struct ContainerProbes {
 }
 
 impl ContainerProbes {
-    /// The probes of a container whose image has this HEALTHCHECK.
+    /// Returns a container's health probes. `image` is the `HEALTHCHECK` of its container image, if any.
     pub fn of_container(container: &Container, image: Option<Probe>) -> ContainerProbes {
         let own = container.healthcheck.as_ref().map(|health| match health {
             Health::Off => None,
@@ -71,7 +71,7 @@ pub enum ProbeKind {
     Liveness,
 }
 
-/// A probe that failed or got no response.
+/// A health probe attempt that failed or got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeFailure {
     /// Description that is identical for repeats of the same failure, such as `HTTP 503 from :8080/healthz`.
@@ -80,14 +80,14 @@ pub struct ProbeFailure {
     pub output: String,
 }
 
-/// The accumulated results of one probe.
+/// The accumulated results of one health probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeState {
     /// Whether the probe has ever succeeded.
     pub succeeded: bool,
-    /// Number of consecutive failures, excluding those in the start period before the first success.
+    /// Number of consecutive probe failures, excluding those in the start period before the first success.
     pub failures: u32,
-    /// The latest failure. Cleared by a success.
+    /// The health probe's latest failure. Cleared by a success.
     pub failure: Option<ProbeFailure>,
 }
 
@@ -114,8 +114,8 @@ pub struct HealthRecord {
 }
 
 impl HealthRecord {
-    /// Creates a record from probe results. `separately` means that the container is a sidecar that can
-    /// restart without its task.
+    /// Creates a container's health record from its probe results. `separately` means that the container is a
+    /// sidecar that can restart without its task.
     pub fn new(checkup: &ProbeResults, probes: &ContainerProbes, separately: bool) -> HealthRecord {
         let (status, restarts_alone) = match checkup.status(probes) {
             HealthStatus::Unhealthy { reason } if separately => (HealthStatus::Unready { reason }, true),
@@ -157,13 +157,13 @@ impl ContainerProbes {
 }
 
 impl ProbeResults {
-    /// Creates empty results for a container that has just started.
+    /// Creates empty health probe results for a container that has just started.
     pub fn new(since_ms: u64) -> ProbeResults {
         ProbeResults { since_ms, ..ProbeResults::default() }
     }
 
-    /// Creates results for an already running container with no recorded health. Assumes that its probes have
-    /// succeeded.
+    /// Creates health probe results for an already running container with no recorded health. Assumes that
+    /// its probes have succeeded.
     pub fn resume(since_ms: u64) -> ProbeResults {
         let count = ProbeState { succeeded: true, ..ProbeState::default() };
         ProbeResults { since_ms, ready: count.clone(), live: count }
@@ -197,7 +197,7 @@ impl ProbeResults {
         }
     }
 
-    /// Derives the container's health status from the results.
+    /// Derives the container's health status from its probe results.
     pub fn status(&self, probes: &ContainerProbes) -> HealthStatus {
         let role = if probes.live.is_some() || probes.readiness_only {
             ProbeKind::Liveness

@@ -15,7 +15,7 @@ pub struct ExitCause {
     pub container: String,
     /// The container's exit status, which also becomes the task's.
     pub exit: Exit,
-    /// Human-readable cause, if the exit status doesn't show it.
+    /// Human-readable cause of the container's exit, if the exit status doesn't show it.
     pub reason: Option<String>,
 }
 
@@ -44,7 +44,7 @@ pub struct ExitedContainer {
 pub struct SidecarBackoff {
     /// When the sidecar restarts, in Unix milliseconds.
     pub until_ms: u64,
-    /// Number of consecutive exits without a stable run in between.
+    /// Number of times in a row that the sidecar has exited without running long enough to reset its backoff.
     pub consecutive_exits: u32,
     /// The health status that the sidecar contributes to its task during the backoff.
     pub health: HealthStatus,
@@ -53,7 +53,7 @@ pub struct SidecarBackoff {
 /// A sidecar's exit and the history needed to decide on its restart.
 #[derive(Debug, Clone)]
 pub struct SidecarExit {
-    /// The sidecar's name, its exit, and the reason if the exit doesn't show it.
+    /// The sidecar's name, its exit status, and the cause if the exit status doesn't show it.
     pub cause: ExitCause,
     /// Whether the sidecar was stopped because its probe failed.
     pub failed_probe: bool,
@@ -72,8 +72,8 @@ pub enum SidecarNeed {
     StartAt(u64),
 }
 
-/// Whether a task's containers restart individually. They don't if the policy limits retries, because that
-/// limit counts attempts of the whole task.
+/// Whether a task's containers restart individually. They don't if the restart policy limits retries, because
+/// that limit counts attempts of the whole task.
 pub fn restarts_separately(policy: &RestartPolicy) -> bool {
     policy.mode != RestartMode::Never && policy.retries.is_none()
 }

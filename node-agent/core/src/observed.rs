@@ -1,4 +1,5 @@
-//! The observed state of each instance on this node, and the events that change it.
+//! The observed state of each task instance (a task's containers on this node), and the events that change
+//! it.
 //!
 //! ```text
 //! owner:   Starting -> Running <-> Stopping -> Exited -> Removing -> (gone)
@@ -26,40 +27,40 @@ use dray_model::migration::{MigrationStats, MigrationStep};
 use dray_model::task::{ContainerStatus, Exit};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The observed state of all instances on the node.
+/// The observed state of all task instances on the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedState {
     pub instances: BTreeMap<InstanceId, Instance>,
 }
 
-/// The observed state of one instance: a task at one epoch on this node.
+/// The observed state of an instance: one task on this node at one fencing epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
     pub stage: InstanceStage,
-    /// When the instance entered its current stage, in Unix milliseconds.
+    /// When the task instance entered its current lifecycle stage, in Unix milliseconds.
     pub since_ms: u64,
     /// Number of times the container has been restarted.
     pub restarts: u32,
-    /// Number of consecutive exits without a stable run. Determines the restart backoff.
+    /// Number of consecutive container exits without a stable run. Determines the restart backoff.
     pub consecutive_exits: u32,
     pub last_exit: Option<Exit>,
-    /// Human-readable reason why the instance isn't running.
+    /// Human-readable reason why the task isn't running.
     pub message: String,
-    /// The migration that the instance takes part in, as source or target.
+    /// The live migration that this task takes part in, with this node as source or target.
     pub migration: Option<LocalMigration>,
-    /// The current or most recent checkpoint of the instance.
+    /// The task's current or most recent checkpoint on this node.
     pub capture: Option<CheckpointCapture>,
-    /// Whether the container has run at this epoch. If so, it restarts from its image and not from a
-    /// checkpoint.
+    /// Whether the container has run since the task was assigned to this node (at this fencing epoch). If so,
+    /// it restarts from its container image and not from a checkpoint.
     pub has_run: bool,
-    /// Whether the instance's worker has been asked to cancel.
+    /// Whether the worker that is operating on this task has been asked to cancel its operation.
     pub cancelled: bool,
     /// Whether a user has paused the container. The stage stays [`InstanceStage::Running`] while it is paused.
     pub pause: PauseState,
     /// Whether the container has exited since it last ran.
     pub exited: bool,
-    /// Whether the memory of a restored container is still being filled in. The container runs, but can't be
-    /// migrated yet.
+    /// Whether memory pages are still being copied into a restored container. The container runs, but can't
+    /// be migrated yet.
     pub filling: bool,
     /// The container's health according to its probes.
     pub health: HealthStatus,
@@ -84,19 +85,19 @@ pub enum PauseState {
     Unpausing,
 }
 
-/// The local state of a migration in which an instance is the source or the target.
+/// The state of a live migration on this node, which is its source or its target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalMigration {
     pub migration: MigrationId,
     /// Why the migration failed on this node.
     pub failure: Option<String>,
-    /// Source only: whether the task could now be frozen within its downtime budget.
+    /// On the migration's source only: whether the task could now be frozen within its downtime budget.
     pub converged: bool,
     /// Migration statistics collected so far.
     pub stats: MigrationStats,
 }
 
-/// The local state of a checkpoint of an instance.
+/// The state of a checkpoint that this node is taking, or has taken, of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointCapture {
     pub checkpoint: CheckpointName,
@@ -104,51 +105,52 @@ pub struct CheckpointCapture {
     pub outcome: Option<Result<(CheckpointFile, CheckpointStats), String>>,
 }
 
-/// The lifecycle stage of an instance.
+/// The lifecycle stage of a task instance on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InstanceStage {
-    /// The image, root file system, network and process are being set up.
+    /// The container's image, root file system, network and process are being set up.
     Starting,
     Running,
     /// The container has been sent its stop signal and is killed after the grace period.
     Stopping,
     /// The container has exited. Its directories still exist.
     Exited,
-    /// The container failed to start. The instance's message has the reason.
+    /// The container failed to start. [`Instance::message`] has the reason.
     Failed,
-    /// Source: the running container is being copied to another node or to a checkpoint file.
+    /// The running container is being pre-copied to another node or to a checkpoint file.
     Copying,
-    /// Source: the container is frozen and is being dumped to another node or to a checkpoint file.
+    /// The container is frozen and is being dumped to another node or to a checkpoint file.
     Freezing,
-    /// Source: the container stays frozen until the migration is committed or aborted. Also follows a
-    /// checkpoint after which the task is to stop.
+    /// Migration source: the container stays frozen until the migration is committed or aborted. Also follows
+    /// a checkpoint after which the task is to stop.
     Frozen,
-    /// The instance was adopted from a previous agent and its shim hasn't responded yet. Its state is
-    /// unknown, so it is left alone.
+    /// The container was started by a previous agent process, and its shim (parent process) hasn't responded
+    /// yet. Its state is unknown, so it is left alone.
     Unresponsive,
-    /// Source: the target now owns the task. The container stays frozen here and serves the memory pages that
-    /// the target still lacks.
+    /// Migration source: the target node now owns the task. The container stays frozen here and serves the
+    /// memory pages that the target still lacks.
     Lending,
-    /// Source: the container is being thawed.
+    /// Migration source: the container is being thawed.
     Thawing,
-    /// Target: everything except the process is being set up.
+    /// Migration target: everything that the container needs except its process is being set up.
     Preparing,
-    /// Target: waiting for the source's stream.
+    /// Migration target: waiting for the source node to start sending the container's state.
     Waiting,
-    /// Target: the stream is being received and CRIU is restoring the container.
+    /// Migration target: the container's state is being received and CRIU is restoring it.
     Restoring,
-    /// Target: the container is restored and stays frozen until the migration is committed or aborted.
+    /// Migration target: the container is restored and stays frozen until the migration is committed or
+    /// aborted.
     Held,
-    /// Target: the restored container is being resumed.
+    /// Migration target: the restored container is being resumed.
     Releasing,
-    /// Target: the migration failed on this node. [`LocalMigration::failure`] has the reason.
+    /// Migration target: the migration failed on this node. [`LocalMigration::failure`] has the reason.
     Broken,
-    /// The instance and all of its resources are being removed.
+    /// The task's containers and all of their resources are being removed from this node.
     Removing,
 }
 
 impl InstanceStage {
-    /// Whether a worker is operating on the instance in this stage.
+    /// Whether a background worker is operating on the task's containers in this stage.
     pub fn is_busy(self) -> bool {
         match self {
             InstanceStage::Starting
@@ -173,14 +175,15 @@ impl InstanceStage {
     }
 }
 
-/// A change to an instance, reported by a worker, a shim or the migration peer.
+/// A change to a task instance, reported by a background worker, a container's shim or the other node of a
+/// migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceEvent {
     /// The container is running.
     Started,
-    /// An in-place update of the container's limits has succeeded or failed.
+    /// An in-place update of the container's resource limits has succeeded or failed.
     Resized {
-        /// Why the update failed. Empty on success.
+        /// Why the resource limits couldn't be updated. Empty on success.
         message: String,
     },
     /// The container's health status changed. The first status is sent before [`InstanceEvent::Started`], so that a
@@ -202,48 +205,49 @@ pub enum InstanceEvent {
     PauseChanged {
         /// Whether the container is paused now.
         paused: bool,
-        /// The worker's error message, if it failed.
+        /// Why pausing or unpausing the container failed, if it did.
         failure: Option<String>,
     },
     /// The worker finished stopping or starting a sidecar, successfully or not.
     SidecarHandled,
-    /// The container could be neither signaled nor killed. The instance is then removed, which terminates it
-    /// by force.
+    /// The container could be neither signaled nor killed. The task instance is then removed, which
+    /// terminates the container by force.
     StopFailed { message: String },
-    /// Target: everything except the process is set up.
+    /// Migration target: everything that the container needs except its process is set up.
     Prepared,
-    /// Target: the source's stream has started.
+    /// Migration target: the source node has started to send the container's state.
     Receiving,
-    /// Target: the container is restored and held frozen.
+    /// Migration target: the container is restored and held frozen.
     Restored {
-        /// The steps performed, for the migration statistics.
+        /// The steps of the restore, for the migration statistics.
         steps: Vec<MigrationStep>,
     },
-    /// Target: preparing, receiving or restoring failed.
+    /// Migration target: preparing, receiving or restoring the container failed.
     Broken { message: String },
-    /// Target: the restored container is running.
+    /// Migration target: the restored container is running.
     Released {
-        /// The steps performed, for the migration statistics.
+        /// The steps taken to resume the container, for the migration statistics.
         steps: Vec<MigrationStep>,
-        /// Time from the freeze on the source to the resume on this node, in µs.
+        /// Time from the freeze on the migration's source node to the resume on this node, in µs.
         freeze_us: u64,
     },
-    /// Target: the pager has started to fill in the container's memory.
+    /// Migration target: the pager (userfaultfd handler) has started to copy memory pages into the container.
     Filling,
-    /// Target: all of the container's memory is present. May arrive before the container runs.
+    /// Migration target: all of the container's memory is present. This event may arrive before the container
+    /// runs.
     Filled,
-    /// Source: the task could now be frozen within its downtime budget.
+    /// Migration source: the task could now be frozen within its downtime budget.
     Converged,
-    /// Source: the container is frozen and the dump is in progress.
+    /// Migration source: the container is frozen and the CRIU dump is in progress.
     Froze,
-    /// Source: all state has been sent. The container is still frozen.
+    /// Migration source: the container's state has been sent in full. The container is still frozen.
     Sent { stats: MigrationStats },
-    /// Source: dumping or sending the container failed.
+    /// Migration source: dumping or sending the container failed.
     SendFailed {
         message: String,
         /// Whether the container was left frozen.
         frozen: bool,
-        /// Statistics collected up to the failure.
+        /// Migration statistics collected up to the failure.
         stats: MigrationStats,
     },
     /// A checkpoint is complete and its file is on disk.
@@ -259,18 +263,18 @@ pub enum InstanceEvent {
         /// Whether the container was left frozen.
         frozen: bool,
     },
-    /// Source: the container is running again.
+    /// Migration source: the container is running again.
     Thawed,
-    /// Source: thawing failed. The container stays frozen and the thaw is retried.
+    /// Migration source: thawing failed. The container stays frozen and the thaw is retried.
     ThawFailed { message: String },
-    /// The instance has been removed completely.
+    /// The task's containers and their resources have been removed completely from this node.
     Removed,
-    /// Removing the instance failed and will be retried.
+    /// Removing the task's containers from this node failed and will be retried.
     RemoveFailed { message: String },
 }
 
 impl Instance {
-    /// Creates an instance in the given stage, with no history.
+    /// Creates the state of a task instance in the given lifecycle stage, with no restarts or exits yet.
     pub fn new(stage: InstanceStage, since_ms: u64) -> Instance {
         Instance {
             stage,
@@ -300,13 +304,14 @@ impl Instance {
         self.cancelled = false;
     }
 
-    /// Whether a previous agent may have frozen the instance for `migration` without a record in the
-    /// persisted assignment.
+    /// Whether the container may have been frozen for `migration` before the agent restarted: it is frozen,
+    /// but linked to no migration.
     pub(crate) fn may_be_frozen_for(&self, migration: &MigrationAssignment) -> bool {
         self.stage == InstanceStage::Frozen && self.migration.is_none() && migration.phase.is_transfer()
     }
 
-    /// Whether the instance must be restored from its task's checkpoint, because it has not run yet.
+    /// Whether the container must be restored from its task's checkpoint, because it has not run on this node
+    /// yet.
     pub(crate) fn needs_restore(&self, task: &TaskAssignment) -> bool {
         task.restore.is_some() && !self.has_run
     }
@@ -348,8 +353,8 @@ impl Instance {
         }
     }
 
-    /// Enters `Frozen` or `Running` as the worker reported, or `Exited` if the container exited in the
-    /// meantime.
+    /// Sets the stage after a CRIU dump: `Frozen` or `Running` according to `frozen`, or `Exited` if the
+    /// container exited in the meantime.
     fn finish_dump(&mut self, frozen: bool, now_ms: u64) {
         let left = if frozen { InstanceStage::Frozen } else { InstanceStage::Running };
         self.enter(if self.exited { InstanceStage::Exited } else { left }, now_ms);
@@ -363,7 +368,7 @@ impl Instance {
 }
 
 impl ObservedState {
-    /// Applies an event to an instance. Late events for removed instances are ignored.
+    /// Applies an event to a task instance's observed state. Late events for removed instances are ignored.
     pub fn observe(&mut self, id: &InstanceId, event: InstanceEvent, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
@@ -453,8 +458,8 @@ fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>)
     }
 }
 
-/// Marks a restored instance as held, unless its container has exited. In that case another worker may
-/// already be operating on it.
+/// Marks a restored container as frozen and awaiting the migration's commit, unless it has exited. In that
+/// case another worker may already be operating on it.
 fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
     if matches!(instance.stage, InstanceStage::Starting | InstanceStage::Running | InstanceStage::Removing) {
         return;
@@ -466,8 +471,8 @@ fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
     instance.enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
 }
 
-/// Marks a thawed or released instance as running. The container may have exited before the worker reported,
-/// and another worker may already be operating on it.
+/// Marks a thawed or resumed container as running, unless it exited before the worker reported. In that case
+/// another worker may already be operating on it.
 fn resumed(instance: &mut Instance, now_ms: u64) {
     instance.has_run = true;
     if !instance.exited {
@@ -482,8 +487,8 @@ fn mark_running(instance: &mut Instance, now_ms: u64) {
     instance.enter(InstanceStage::Running, now_ms);
 }
 
-/// Records a container exit. If a worker is busy with the instance, the worker fails on its own, and the
-/// worker's event determines the next stage.
+/// Records a container exit. If a background worker is operating on the container, the stage is left
+/// unchanged: the worker will fail, and its event determines the next stage.
 fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<String>, now_ms: u64) {
     instance.last_exit = Some(exit);
     instance.exited = true;
@@ -528,7 +533,7 @@ fn init_failed(instance: &mut Instance, cause: &ExitCause, now_ms: u64) {
     exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
 }
 
-/// Identifies one run of a container by its instance and restart count.
+/// Identifies one run of a container by its task instance and restart count.
 pub type ContainerRun = (InstanceId, u32);
 
 /// Returns the containers to probe: those that this node owns and that are running.

@@ -1,12 +1,12 @@
 //! Bandwidth limiting with a token bucket. The caller supplies the current time.
 //!
-//! The bucket tracks when the link is next free (the *theoretical arrival time* of ITU-T I.371's generic cell
-//! rate algorithm), so it needs no timer.
+//! The bucket tracks when the network link is next free (the *theoretical arrival time* of ITU-T I.371's
+//! generic cell rate algorithm), so it needs no timer.
 
 /// Maximum burst after an idle period, in µs of sending at the full rate.
 const BURST_US: u64 = 20_000;
 
-/// A single bandwidth limit. To enforce several limits together, take from each of them.
+/// A single bandwidth limit. To enforce several limits together, call `take` on each of them.
 #[derive(Debug, Clone, Default)]
 pub struct RateLimiter {
     /// Bytes per second, or `None` for unlimited.

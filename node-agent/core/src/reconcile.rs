@@ -1,5 +1,5 @@
-//! Compares the assignment with the observed state and decides the next action for each instance. Pure, so
-//! safe to call at any time.
+//! Compares the node's assignment (desired state) with the observed state and decides the next action for
+//! each task instance. Has no side effects, so it is safe to call at any time.
 
 use crate::health::HealthStatus;
 use crate::multi_container::SidecarNeed;
@@ -15,16 +15,16 @@ use dray_model::task::DesiredState;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// An operation that a worker performs on an instance. Every action is idempotent.
+/// An operation that a background worker performs on a task's containers. Every action is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceAction {
     /// Create and start the container, after removing any leftovers of an earlier run.
     Start(TaskAssignment),
     /// Send the stop signal, and kill the container after the grace period.
     Stop {
-        /// Name of the stop signal. Defaults to the image's.
+        /// Name of the stop signal. Defaults to the container image's.
         signal: Option<String>,
-        /// How long to wait before killing.
+        /// How long to wait after the stop signal before killing the container.
         grace: Duration,
     },
     /// Stop the named sidecar while the rest of its task keeps running.
@@ -35,26 +35,26 @@ pub enum InstanceAction {
     Pause,
     /// Thaw a paused container.
     Unpause,
-    /// Kill the container and remove all of the instance's resources.
+    /// Kill the container and remove all of its resources from this node.
     Remove,
-    /// Target: set up everything except the process.
+    /// Migration target: set up everything that the container needs except its process.
     Prepare(MigrationAssignment),
-    /// Source: pre-copy, freeze and dump the task, and send it to the target.
+    /// Migration source: pre-copy, freeze and dump the task, and send it to the target node.
     Send(MigrationAssignment),
     /// Pre-copy, freeze and dump the task into a checkpoint file.
     Checkpoint(Box<CheckpointAssignment>),
-    /// Target: resume the restored container.
+    /// Migration target: resume the restored container.
     Release,
-    /// Source: keep the container frozen, serve its remaining memory to the target, and forward the packets
-    /// that arrived in the meantime.
+    /// Migration source: keep the container frozen, serve its remaining memory to the target node, and
+    /// forward the packets that arrived in the meantime.
     Lend,
-    /// Source: resume the frozen container.
+    /// Migration source: resume the frozen container.
     Thaw,
-    /// Ask the instance's worker to cancel its operation.
+    /// Ask the worker that is operating on the task to cancel its operation.
     Cancel,
 }
 
-/// The desired state of an instance according to the assignment.
+/// The desired state of a task instance, according to what the scheduler has assigned to this node.
 #[derive(Debug, Clone, Copy)]
 enum Goal<'a> {
     /// This node owns the task, and the task should run.
@@ -63,13 +63,14 @@ enum Goal<'a> {
     Stop(&'a TaskAssignment),
     /// This node is the target of a migration of the task that isn't committed yet.
     Hold(&'a MigrationAssignment),
-    /// The task has migrated away, but the target may still lack some of its memory.
+    /// The task has migrated away, but stays frozen here because the target node may still lack some of its
+    /// memory.
     Lend,
-    /// The instance should not exist on this node.
+    /// The task instance should not exist on this node.
     Absent,
 }
 
-/// A pending operation that dumps a running task.
+/// A pending migration or checkpoint, which needs a CRIU dump of a running task.
 #[derive(Debug, Clone, Copy)]
 enum DumpRequest<'a> {
     /// Migrate the task to another node.
@@ -79,7 +80,7 @@ enum DumpRequest<'a> {
 }
 
 impl DumpRequest<'_> {
-    /// Whether the instance has already started this request.
+    /// Whether this migration or checkpoint has already been started for the task instance `have`.
     fn is_started_on(self, have: &Instance) -> bool {
         match self {
             DumpRequest::Migrate(migration) => is_part_of(have, migration),
@@ -89,7 +90,7 @@ impl DumpRequest<'_> {
         }
     }
 
-    /// Whether the instance must stay frozen for this request.
+    /// Whether the container must stay frozen for this migration or checkpoint.
     fn keeps_frozen(self, have: &Instance) -> bool {
         match self {
             // The migration may be about to commit.
@@ -106,13 +107,13 @@ impl DumpRequest<'_> {
 /// The actions to start now, and when to reconcile again if no event arrives.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReconcilePlan {
-    /// At most one action per instance.
+    /// The actions to start, at most one per task instance.
     pub actions: Vec<(InstanceId, InstanceAction)>,
     /// When to reconcile again, in Unix milliseconds.
     pub wake_at_ms: Option<u64>,
 }
 
-/// Decides the next action for every assigned or observed instance.
+/// Decides the next action for every task instance that is assigned to this node or exists on it.
 pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64) -> ReconcilePlan {
     let mut todo = ReconcilePlan::default();
     for id in instances(assignment, observed) {
@@ -197,8 +198,8 @@ pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &Inst
     instance.enter(stage, now_ms);
 }
 
-/// Returns the instance that is waiting for the stream of `migration`, but only if `from` is the migration's
-/// source. No other node may send to it.
+/// Returns the task instance that is waiting to receive `migration`, but only if `from` is the migration's
+/// source node. No other node may send to it.
 pub fn waiting_instance<'a>(
     assignment: &'a Assignment,
     observed: &ObservedState,
@@ -217,7 +218,7 @@ fn new_local_migration(migration: MigrationId) -> LocalMigration {
     LocalMigration { migration, failure: None, converged: false, stats: MigrationStats::default() }
 }
 
-/// Returns the IDs of all assigned or observed instances.
+/// Returns the IDs of all task instances that are assigned to this node or exist on it.
 fn instances(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<InstanceId> {
     let tasks = assignment.tasks.values();
     let incoming = assignment.migrations.values().filter(|m| m.side == Side::Target).map(|m| &m.task);
@@ -250,7 +251,7 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
     }
 }
 
-/// Returns the checkpoint requested for an instance, if any.
+/// Returns the checkpoint requested for a task instance, if any.
 fn requested_checkpoint<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a CheckpointAssignment> {
     assignment.checkpoints.values().find(|order| {
         let is_of_epoch = matches!(order.action, CheckpointAction::Take { epoch, .. } if epoch == id.epoch);
@@ -258,9 +259,9 @@ fn requested_checkpoint<'a>(assignment: &'a Assignment, id: &InstanceId) -> Opti
     })
 }
 
-/// Whether the source must keep an instance for the migration's target. The instance is kept until the task
-/// runs there, so that its removal doesn't add to the downtime. After a post-copy it is kept until the target
-/// has all memory.
+/// Whether a migration's source node must keep its frozen container after the commit. The container is kept
+/// until the task runs on the target, so that its removal doesn't add to the downtime. After a post-copy it
+/// is kept until the target has all memory.
 fn lends(migration: &MigrationAssignment, id: &InstanceId) -> bool {
     let resumes = migration.phase == MigrationPhase::Committed;
     let fills = migration.params.is_postcopy() && migration.phase == MigrationPhase::Resumed;
@@ -270,7 +271,7 @@ fn lends(migration: &MigrationAssignment, id: &InstanceId) -> bool {
         && migration.task.epoch == id.epoch.next()
 }
 
-/// The next step for one instance.
+/// The reconciler's decision for one task instance: act now, check again later, or do nothing.
 enum Next {
     Act(Box<InstanceAction>),
     At(u64),
@@ -366,14 +367,16 @@ fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
     have.migration.as_ref().is_some_and(|part| part.migration == migration.migration)
 }
 
-/// Returns the assignment to restart `have` with. An instance that has run is never rolled back to its
-/// checkpoint, and one that hasn't never falls back to its image.
+/// Returns the task assignment with which to restart the container `have`. A container that has run is never
+/// rolled back to its checkpoint, and one that is yet to be restored never falls back to a fresh start from
+/// its container image.
 fn restart_assignment(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
     let restore = task.restore.clone().filter(|_| have.needs_restore(task));
     TaskAssignment { restore, ..task.clone() }
 }
 
-/// Starts a migration or checkpoint, but not while the instance's memory is still being filled in.
+/// Starts a migration or checkpoint, but not while memory pages are still being copied into the container
+/// from an earlier restore.
 fn start_dump(request: DumpRequest<'_>, have: &Instance) -> Next {
     match request {
         _ if have.filling => Next::Settled,
@@ -448,8 +451,8 @@ fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     }
 }
 
-/// Prepares the target side of a migration. A lost preparation is not repeated, because the source may
-/// already be frozen. The status report requests an abort instead.
+/// Prepares the target side of a migration. If the prepared container is lost, it is not prepared again,
+/// because the task may already be frozen on the source. The status report requests an abort instead.
 fn prepare(migration: &MigrationAssignment) -> Next {
     match migration.phase {
         MigrationPhase::Reserved => act(InstanceAction::Prepare(migration.clone())),
@@ -467,15 +470,16 @@ fn prepare(migration: &MigrationAssignment) -> Next {
     }
 }
 
-/// Keeps a target's instance until the migration is decided. An instance left by an earlier, aborted
-/// migration is removed first.
+/// On a migration's target, keeps the incoming container until the migration is committed or aborted. A
+/// container left by an earlier, aborted migration is removed first.
 fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
     let waits = is_part_of(have, migration) || have.stage == InstanceStage::Unresponsive;
     if waits { Next::Settled } else { discard(have) }
 }
 
-/// Keeps a migrated source frozen until the target no longer needs it. A worker that is still sending is not
-/// canceled: the target has received everything, so the worker finishes on its own.
+/// On a migration's source, keeps the container frozen after the commit until the target no longer needs it.
+/// A worker that is still sending is not canceled: the target has received everything, so the worker finishes
+/// on its own.
 fn lend(have: &Instance) -> Next {
     match have.stage {
         InstanceStage::Frozen => act(InstanceAction::Lend),

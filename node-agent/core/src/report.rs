@@ -1,5 +1,5 @@
-//! Status reports to the scheduler. Reports are a pure function of the assignment and the observed state, so
-//! a lost report is simply recomputed.
+//! Status reports to the scheduler. Reports are a pure function of the node's desired state (its assignment)
+//! and observed state, so a lost report is simply recomputed.
 
 use crate::health::HealthStatus;
 use crate::observed::{Instance, InstanceStage, LocalMigration, ObservedState, PauseState};
@@ -16,16 +16,17 @@ use std::net::SocketAddr;
 /// The node's current status reports for its tasks, migrations and checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StatusReports {
-    /// One report for each task that the node owns.
+    /// One status report for each task that the node owns.
     pub tasks: BTreeMap<TaskId, TaskReport>,
-    /// One report for each migration that has reached a milestone.
+    /// One status report for each migration that has progressed or failed on this node.
     pub migrations: BTreeMap<MigrationId, MigrationReport>,
-    /// One report for each checkpoint that has completed or failed.
+    /// One status report for each checkpoint that has completed or failed.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointReport>,
 }
 
 impl StatusReports {
-    /// Computes the current reports. A task without an instance has a `since_ms` of zero.
+    /// Computes the node's current status reports. A task that has no container on the node has a `since_ms`
+    /// of zero.
     pub fn new(assignment: &Assignment, observed: &ObservedState) -> StatusReports {
         let tasks = assignment.tasks.values();
         let tasks = tasks.map(|task| (task.task.clone(), task_report(task, observed)));
@@ -41,7 +42,7 @@ impl StatusReports {
         }
     }
 
-    /// Returns only the reports that differ from `earlier`.
+    /// Returns only the status reports that differ from `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &StatusReports) -> StatusReports {
         StatusReports {
@@ -222,7 +223,7 @@ fn checkpoint_report(order: &CheckpointAssignment, observed: &ObservedState) -> 
     Some(CheckpointReport { checkpoint: order.checkpoint.clone(), event })
 }
 
-/// Returns the instance's local state for `migration`, if it takes part in it.
+/// Returns this node's state of `migration`, if the given task instance takes part in it.
 fn local_migration(instance: &Instance, migration: MigrationId) -> Option<&LocalMigration> {
     instance.migration.as_ref().filter(|part| part.migration == migration)
 }
@@ -277,7 +278,8 @@ fn source(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
     }
 }
 
-/// Returns the target's milestone after the migration has been committed.
+/// Returns the progress that a migration's target reports after the commit: `Resumed`, or `Filled` once a
+/// post-copy has delivered all memory.
 fn committed_milestone(migration: &MigrationAssignment, have: Option<&Instance>) -> Option<Milestone> {
     let have = have?;
     let ran = has_run(have.stage);
@@ -288,8 +290,9 @@ fn committed_milestone(migration: &MigrationAssignment, have: Option<&Instance>)
     (ended && !have.filling && migration.params.is_postcopy()).then_some(Milestone::Filled)
 }
 
-/// Whether an instance in this stage has run on this node. It may exit or start its next migration before
-/// `Resumed` is reported, and then never returns to `Running`.
+/// Whether a container in this lifecycle stage has run on this node. `Running` isn't the only such stage,
+/// because a migrated container may exit or start its next migration before this node has reported it as
+/// `Resumed`.
 fn has_run(stage: InstanceStage) -> bool {
     match stage {
         InstanceStage::Running

@@ -1,12 +1,12 @@
-//! Finds the instances whose resource limits or volume sizes must be updated in place.
+//! Finds the tasks on this node whose resource limits or volume sizes must be updated in place.
 
 use crate::observed::ObservedState;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 
-/// Returns the instances whose limits or volume sizes may be out of date: those whose assignment changed,
-/// those that just migrated here, and all of them after an agent restart, because the previous agent may not
-/// have applied an update.
+/// Returns the task instances whose resource limits or volume sizes may be out of date: those whose assigned
+/// values changed, those that just migrated here, and all of them after an agent restart, because the
+/// previous agent process may not have applied an update.
 pub fn instances_to_resize(old: &Assignment, new: &Assignment, observed: &ObservedState) -> Vec<InstanceId> {
     let is_unchanged = |task: &&TaskAssignment| {
         let before = old.tasks.get(&task.task).filter(|before| before.epoch == task.epoch);

@@ -9,7 +9,7 @@
 use dray_model::NodeName;
 use std::fmt;
 
-/// The transfer protocol version of this release.
+/// This release's version of the transfer protocol, which node agents use to migrate containers.
 pub const TRANSFER_PROTOCOL: u32 = 1;
 
 /// The inclusive range of transfer protocol versions that an agent supports.
@@ -20,13 +20,13 @@ pub struct VersionRange {
 }
 
 impl VersionRange {
-    /// Creates a range that contains only `version`.
+    /// Creates a protocol version range that contains only `version`.
     pub fn only(version: u32) -> VersionRange {
         VersionRange { oldest: version, newest: version }
     }
 }
 
-/// One of the two agents in a version negotiation.
+/// The source or target agent of a migration, with the transfer protocol versions that it supports.
 #[derive(Debug, Clone, Copy)]
 pub struct TransferPeer<'a> {
     pub node: &'a NodeName,
@@ -38,9 +38,9 @@ pub struct TransferPeer<'a> {
 pub struct NoCommonVersion {
     /// The node with the older agent.
     behind: NodeName,
-    /// The newest version that the older agent supports.
+    /// The newest transfer protocol version that the older agent supports.
     newest: u32,
-    /// The oldest version that the newer agent supports.
+    /// The oldest transfer protocol version that the newer agent supports.
     needed: u32,
 }
 

@@ -1,5 +1,5 @@
-//! Hollow nodes for scale testing. Each holds a real session with the leader and reports every assigned task
-//! as running, so one machine can simulate a cluster of thousands of nodes.
+//! Hollow (simulated) nodes for scale testing. Each holds a real session with the leader scheduler and
+//! reports every assigned task as running, so one machine can simulate a cluster of thousands of nodes.
 //!
 //! ```text
 //! one certificate per node  -->  node: session loop  -->  report: simulated status
@@ -21,7 +21,8 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
-/// Simulates nodes that run no containers. Their workloads may use any image that a real node has imported.
+/// Simulates nodes that run no containers. Their workloads may use any container image that a real node has
+/// imported.
 #[derive(Debug, Parser)]
 #[command(
     name = "dray-hollow",
@@ -41,12 +42,12 @@ struct Config {
     schedulers: Vec<SocketAddr>,
     /// The directory of the cluster's CA, which signs a certificate for each node.
     authority: PathBuf,
-    /// Number of hollow nodes to run.
+    /// Number of hollow (simulated) nodes to run.
     count: u32,
 }
 
-/// Maximum number of nodes that search for the leader concurrently. Unlike real nodes, hollow nodes share
-/// CPUs, so without a limit they would delay each other until the schedulers time out.
+/// Maximum number of simulated nodes that search for the leader scheduler concurrently. Unlike real nodes,
+/// they share CPUs, so without a limit they would delay each other until the schedulers time out.
 const MAX_CONCURRENT_SEARCHES: usize = 64;
 
 fn main() -> Result<()> {

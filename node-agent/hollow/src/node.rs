@@ -1,4 +1,4 @@
-//! One hollow node: holds a session with the leader and reconnects when it ends.
+//! One hollow (simulated) node: holds a session with the leader scheduler and reconnects when it ends.
 
 use crate::report::Reported;
 use anyhow::{Result, bail};
@@ -20,7 +20,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent on pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
-/// Maintains a session with the leader, reconnecting forever.
+/// Maintains a simulated node's session with the leader scheduler, reconnecting forever.
 pub(crate) async fn run(
     name: String,
     number: u32,
@@ -38,7 +38,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Runs one session until it ends.
+/// Runs one session between a simulated node and the leader scheduler until it ends.
 async fn run_session(
     name: &str,
     number: u32,
@@ -51,7 +51,7 @@ async fn run_session(
     drop(permit);
     let first = receiver.message().await?.and_then(|first| first.message);
     let Some(FromScheduler::Welcome(welcome)) = first else {
-        bail!("expected a welcome as the scheduler's first message")
+        bail!("the scheduler did not start the session with a welcome message")
     };
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -84,7 +84,8 @@ async fn run_session(
     }
 }
 
-/// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's slot number.
+/// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's ordinal in its
+/// workload.
 fn usage(assignment: &Assignment) -> wire::UsageReport {
     let used = |task: &dray_model::TaskId| {
         let permille = u64::from(task.slot) * 37 % 1000;
@@ -106,8 +107,8 @@ fn message(message: ToScheduler) -> wire::AgentMessage {
     wire::AgentMessage { message: Some(message) }
 }
 
-/// Describes a machine with 64 CPUs and 256 GiB of memory. Its addresses are fake, and nothing is ever sent
-/// to them.
+/// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of memory. Its
+/// addresses are fake, and nothing is ever sent to them.
 fn hello(name: &str, number: u32) -> wire::Hello {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
     let capacity = wire::Quantities {

@@ -1,4 +1,4 @@
-//! The simulated status reports that a hollow node sends for its assignment.
+//! The status reports that a hollow (simulated) node sends for the work assigned to it.
 
 use dray_linux::clock::unix_ms;
 use dray_model::DesiredState;
@@ -9,7 +9,7 @@ use dray_model::task::TaskPhase;
 use dray_proto::v1::Report;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The tasks, images and migrations already reported in the current session.
+/// The tasks, container images and migrations already reported in the current session with the scheduler.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     tasks: BTreeMap<TaskId, (Epoch, DesiredState)>,
@@ -18,8 +18,8 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    /// Returns a report of the changes, if any. Tasks start and stop instantly, images are present
-    /// immediately, and every migration fails.
+    /// Returns a simulated status report of what changed in `assignment`, if anything. Tasks start and stop
+    /// instantly, container images are present immediately, and every migration fails.
     pub(crate) fn next(&mut self, assignment: &Assignment) -> Option<Report> {
         let report = Report {
             tasks: self.tasks(assignment).into_iter().map(Into::into).collect(),

@@ -1,4 +1,5 @@
-//! Detects the compression of a layer or archive from its magic bytes. Declared media types are not trusted.
+//! Detects the compression of a container image layer or archive from its magic bytes. Declared media types
+//! are not trusted.
 
 use std::io::{self, BufReader, Cursor, Read};
 
@@ -8,7 +9,7 @@ use oci_spec::image::MediaType;
 const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 0x08];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// A compression format that the image store can read.
+/// A compression format that the container image store can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
     /// Uncompressed.
@@ -30,7 +31,7 @@ impl Compression {
         }
     }
 
-    /// The media type of a layer with this compression.
+    /// The OCI media type of an image layer with this compression.
     pub(crate) fn layer_media_type(self) -> MediaType {
         match self {
             Self::Plain => MediaType::ImageLayer,

@@ -1,4 +1,4 @@
-//! An image's runtime configuration: entrypoint, environment, user and other container defaults.
+//! A container image's runtime configuration: entrypoint, environment, user and other container defaults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,20 +6,21 @@ use oci_spec::image::{Config, ConfigBuilder, ImageConfiguration};
 
 use crate::healthcheck::Healthcheck;
 
-/// Maximum number of exposed ports kept, since a single range entry can expand to 65,535 ports.
+/// Maximum number of exposed ports kept from a container image's config, since a single range entry can
+/// expand to 65,535 ports.
 const EXPOSED_PORTS_MAX: usize = 1024;
 
-/// The execution defaults of an image. An empty field means that the image doesn't set it.
+/// The execution defaults of a container image. An empty field means that the image doesn't set it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageConfig {
     /// The executable and its fixed arguments.
     pub entrypoint: Vec<String>,
     /// Arguments after the entrypoint, or the whole command where there is no entrypoint.
     pub command: Vec<String>,
-    /// Environment variables, in the image's order.
+    /// Environment variables, in the order of the container image's config.
     pub env: Vec<(String, String)>,
-    /// `user`, `uid`, `user:group` or `uid:gid`. Names are resolved in the image's `/etc/passwd` and
-    /// `/etc/group`.
+    /// The user to run as: `user`, `uid`, `user:group` or `uid:gid`. Names are resolved in the container
+    /// image's `/etc/passwd` and `/etc/group`.
     pub user: String,
     /// Working directory, as an absolute path inside the container.
     pub working_dir: String,
@@ -29,13 +30,13 @@ pub struct ImageConfig {
     pub exposed_ports: Vec<ExposedPort>,
     /// Directories in which the application stores data (`VOLUME` in a Dockerfile).
     pub volumes: Vec<String>,
-    /// Free-form labels.
+    /// The container image's labels (`LABEL` in a Dockerfile).
     pub labels: BTreeMap<String, String>,
     /// The image's health check (`HEALTHCHECK` in a Dockerfile).
     pub healthcheck: Option<Healthcheck>,
 }
 
-/// A port an image exposes.
+/// A port that a container image exposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExposedPort {
     pub port: u16,
@@ -45,16 +46,16 @@ pub struct ExposedPort {
 /// The transport protocol of an exposed port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortProtocol {
-    /// The default if the image specifies no protocol.
+    /// The default if the container image specifies no protocol for a port.
     Tcp,
     Udp,
     Sctp,
 }
 
-/// An invalid value in an image's config.
+/// An invalid value in a container image's config.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// An entry of `Env` without a name.
+    /// An environment variable in the container image's `Env` has no name.
     #[error("environment entry `{entry}` has no name")]
     Env { entry: String },
 }

@@ -1,7 +1,7 @@
 //! Content digests of the form `sha256:<64 lowercase hex digits>`.
 //!
-//! Only SHA-256 is accepted. Every image tool writes it, and a single algorithm rules out a downgrade to a
-//! weaker one.
+//! Only SHA-256 is accepted. Every container image tool writes it, and a single algorithm rules out a
+//! downgrade to a weaker one.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -50,12 +50,12 @@ impl Digest {
         }
     }
 
-    /// The 64 hex digits, without the algorithm's name; safe as a file name.
+    /// The digest's 64 hex digits, without the algorithm's name; safe as a file name.
     pub fn hex(&self) -> &str {
         &self.hex
     }
 
-    /// The first 12 hex digits, for messages and listings.
+    /// The digest's first 12 hex digits, for messages and listings.
     pub fn short(&self) -> &str {
         &self.hex[..12]
     }
@@ -122,7 +122,7 @@ impl Hasher {
     }
 }
 
-/// A reference to a blob by digest and size.
+/// A reference to a container image blob (layer, config or manifest) by digest and size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blob {
     pub digest: Digest,

@@ -1,4 +1,4 @@
-//! Exports an image as an OCI layout tar archive, with the JSON documents first.
+//! Exports a container image as an OCI layout tar archive, with the JSON documents first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -23,9 +23,9 @@ const MEDIA_TYPES: [(&str, &str); 4] = [
 ];
 
 impl ImageStore {
-    /// Writes the image as an OCI layout tar archive that also contains the `manifest.json` of `docker save`.
-    /// A Docker-format manifest is converted to OCI, because podman and skopeo reject it in a layout. The
-    /// conversion changes its digest.
+    /// Writes a container image as an OCI layout tar archive that also contains the `manifest.json` of
+    /// `docker save`. A Docker-format manifest is converted to OCI, because podman and skopeo reject it in a
+    /// layout. The conversion changes its digest.
     pub fn save(&self, image: &Image, reference: &ImageReference, writer: impl Write) -> io::Result<()> {
         let _shared = self.lock_shared()?;
         let text = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;

@@ -1,5 +1,5 @@
-//! Reads an image's files as a container would see them, without mounting: applies overlayfs semantics to the
-//! unpacked layers.
+//! Reads a container image's files as a container would see them, without mounting: applies overlayfs
+//! semantics to the unpacked layers.
 //!
 //! The kernel never follows the image's symlinks here. They are read and resolved in user space, so they
 //! can't escape to the node's files. Unpacked layers are immutable, so a directory can't be swapped for a
@@ -16,28 +16,29 @@ use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 
 /// The xattr that marks a directory as opaque, hiding its contents in lower layers.
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
-/// The xattr on a layer's root that caches [`ImageFiles::high_owners`].
+/// The xattr on an image layer's root directory that caches the layer's file owners (UIDs and GIDs)
+/// above 65535. See [`ImageFiles::high_owners`].
 const HIGH_OWNERS: &str = "trusted.dray.high-owners";
-/// Maximum number of UIDs and GIDs above 65535 recorded per layer.
+/// Maximum number of UIDs and GIDs above 65535 recorded per container image layer.
 const HIGH_OWNERS_MAX: usize = 256;
 /// Maximum number of symlinks followed while resolving one path (path_resolution(7)).
 const LINKS_MAX: usize = 40;
 
-/// A merged, read-only view of a stack of unpacked layers.
+/// A merged, read-only view of a container image's unpacked layers.
 #[derive(Clone, Copy, Debug)]
 pub struct ImageFiles<'a> {
     layers: &'a [PathBuf],
 }
 
 impl<'a> ImageFiles<'a> {
-    /// Creates a view of `layers`, ordered lowest first.
+    /// Creates a merged view of a container image's unpacked `layers`, ordered lowest first.
     pub fn new(layers: &'a [PathBuf]) -> Self {
         Self { layers }
     }
 
-    /// Resolves `path` to an absolute path without symlinks, whether or not the file exists. Symlinks at or
-    /// below the mount points in `covered` are not followed. A path with a symlink loop is returned
-    /// unchanged.
+    /// Resolves `path` within the container image to an absolute path without symlinks, whether or not the
+    /// file exists. Symlinks at or below the mount points in `covered` are not followed. A path with a
+    /// symlink loop is returned unchanged.
     pub fn resolve(&self, path: &Path, covered: &[PathBuf]) -> PathBuf {
         let mut left: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
         let (mut reached, mut links) = (PathBuf::from("/"), 0);
@@ -59,12 +60,13 @@ impl<'a> ImageFiles<'a> {
         reached
     }
 
-    /// Returns the metadata of the file at `path`, following symlinks within the image.
+    /// Returns the metadata of the file at `path`, following symlinks within the container image.
     pub fn metadata(&self, path: &Path) -> Option<Metadata> {
         self.find(&self.resolve(path, &[]))?.symlink_metadata().ok()
     }
 
-    /// Opens `path`, following symlinks within the image. Returns `None` unless it is a regular file.
+    /// Opens `path`, following symlinks within the container image. Returns `None` unless it is a regular
+    /// file.
     pub fn open(&self, path: &Path) -> Option<File> {
         let file = self.find(&self.resolve(path, &[]))?;
         file.symlink_metadata().ok()?.is_file().then(|| File::open(file).ok())?
@@ -77,7 +79,7 @@ impl<'a> ImageFiles<'a> {
         Ok(head)
     }
 
-    /// Returns the UIDs and GIDs above 65535 that own a file in any layer.
+    /// Returns the UIDs and GIDs above 65535 that own a file in any layer of the container image.
     pub fn high_owners(&self) -> io::Result<BTreeSet<u32>> {
         let of_layers: io::Result<Vec<_>> = self.layers.iter().map(|layer| high_owners(layer)).collect();
         Ok(of_layers?.into_iter().flatten().collect())
@@ -87,8 +89,8 @@ impl<'a> ImageFiles<'a> {
         self.sources(path).into_iter().next()
     }
 
-    /// Returns the layer entries that provide a symlink-free `path`, topmost first. Only a directory can come
-    /// from several layers.
+    /// Returns where each image layer that provides the symlink-free `path` stores it on disk, topmost layer
+    /// first. Only a directory can come from several layers.
     pub(crate) fn sources(&self, path: &Path) -> Vec<PathBuf> {
         let roots: Vec<_> = self.layers.iter().rev().cloned().collect();
         path.iter().filter(|name| *name != "/").fold(roots, |parents, name| children(&parents, name))
@@ -114,13 +116,13 @@ fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
     found
 }
 
-/// Whether a file has an extended attribute of one byte.
+/// Whether a file has the named extended attribute, as a flag of at most one byte.
 pub(crate) fn is_marked(path: &Path, attribute: &str) -> bool {
     lgetxattr(path, attribute, &mut [0_u8; 1][..]).is_ok()
 }
 
-/// Returns a layer's UIDs and GIDs above 65535. The first call scans the layer and caches the result in an
-/// xattr.
+/// Returns the UIDs and GIDs above 65535 that own files in an image layer. The first call scans the layer and
+/// caches the result in an xattr.
 fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     let mut noted = [0_u8; HIGH_OWNERS_MAX * size_of::<u32>()];
     if let Ok(length) = lgetxattr(layer, HIGH_OWNERS, &mut noted[..]) {
@@ -135,7 +137,7 @@ fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     Ok(high)
 }
 
-/// Calls `visit` for every entry below a layer's root.
+/// Calls `visit` for every file and directory below the root of an unpacked image layer.
 pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&fs::DirEntry, &Metadata)) -> io::Result<()> {
     let mut left = vec![root.to_owned()];
     while let Some(dir) = left.pop() {

@@ -1,4 +1,5 @@
-//! Garbage collection: removes the blobs and unpacked layers that no named image references.
+//! Garbage collection of container images: removes the blobs and unpacked layers that no named image
+//! references.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,33 +11,33 @@ use crate::durable::FileLock;
 use crate::image::ImageError;
 use crate::store::{ImageStore, StoreError, io_error};
 
-/// The blobs and layers that a garbage collection removed.
+/// The container image blobs and layers that a garbage collection removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcSummary {
     pub blobs: BTreeSet<Digest>,
-    /// Diff IDs of the removed unpacked layers.
+    /// OCI diff IDs (digests of the uncompressed tar) of the removed unpacked layers.
     pub layers: BTreeSet<Digest>,
     /// Total size of the removed blobs.
     pub blob_bytes: u64,
 }
 
-/// An error that prevented some or all of a garbage collection.
+/// An error that prevented some or all of a garbage collection of container images.
 #[derive(Debug, thiserror::Error)]
 pub enum GcError {
-    /// An import, unpack or export is in progress. Retry later.
+    /// A container image is being imported, unpacked or exported. Retry later.
     #[error("the image store is busy")]
     Busy,
-    /// The store could not be read.
+    /// The container image store could not be read.
     #[error("failed to garbage-collect images")]
     Store(#[from] StoreError),
-    /// An image's manifest or config is unreadable, so its blobs are unknown. Nothing was removed.
+    /// A container image's manifest or config is unreadable, so its blobs are unknown. Nothing was removed.
     #[error("failed to garbage-collect images: cannot read image {manifest}")]
     Image {
         manifest: Digest,
         #[source]
         cause: ImageError,
     },
-    /// Some blobs or layers could not be removed. All others were.
+    /// Some unused image blobs or layers could not be removed. All others were.
     #[error("failed to remove {} unused blobs or layers, starting with {}", failures.len(), failures[0].0.display())]
     Remove {
         /// Each path that could not be removed, with its error. Never empty.
@@ -44,7 +45,7 @@ pub enum GcError {
     },
 }
 
-/// The blobs and layers that named images reference, which must be kept.
+/// The blobs and layers that named container images reference, which garbage collection must keep.
 #[derive(Default)]
 struct LiveSet {
     blobs: BTreeSet<Digest>,
@@ -52,8 +53,8 @@ struct LiveSet {
 }
 
 impl ImageStore {
-    /// Removes the blobs and layers that no named image references. Fails with [`GcError::Busy`] instead
-    /// of waiting if the store is in use.
+    /// Removes the blobs and layers that no named container image references. Fails with [`GcError::Busy`]
+    /// instead of waiting if the image store is in use.
     pub fn collect_garbage(&self) -> Result<GcSummary, GcError> {
         let path = self.lock_path();
         let lock = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;

@@ -1,18 +1,18 @@
-//! Parses an image's `HEALTHCHECK`, a Docker extension to the OCI image config.
+//! Parses a container image's `HEALTHCHECK`, a Docker extension to the OCI image config.
 
 use serde::Deserialize;
 use std::time::Duration;
 
-/// An image's health check command and timing. `None` means that the image doesn't set the value.
+/// A container image's health check command and timing. `None` means that the image doesn't set the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Healthcheck {
     /// The executable and its arguments.
     pub command: Vec<String>,
-    /// Time between checks.
+    /// Time between health checks.
     pub interval: Option<Duration>,
-    /// Timeout of a single check.
+    /// Timeout of a single health check.
     pub timeout: Option<Duration>,
-    /// Time after startup during which failures don't count.
+    /// Time after container startup during which failed health checks don't count.
     pub start_period: Option<Duration>,
     /// Number of consecutive failures that make the container unhealthy.
     pub retries: Option<u32>,

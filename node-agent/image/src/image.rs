@@ -1,4 +1,4 @@
-//! Loads and validates an image's manifest and config.
+//! Loads and validates a container image's manifest and config.
 
 use crate::digest::{Blob, Digest, DigestError};
 use std::{fs, io};
@@ -10,27 +10,28 @@ use crate::healthcheck::Healthcheck;
 use crate::manifest::{ManifestOrIndex, Platform, PlatformError};
 use crate::store::ImageStore;
 
-/// Maximum size of a manifest or config. Real ones are small, so anything larger is an attack or a mistake.
+/// Maximum size of a container image's manifest or config. Real ones are small, so anything larger is an
+/// attack or a mistake.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
-/// An image whose manifest, config and layer blobs are all in the store.
+/// A container image whose manifest, config and layer blobs are all in the node's image store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// The manifest digest, which identifies the image. For an image pulled by index digest, this is the
-    /// index digest.
+    /// The manifest digest, which identifies the container image. For an image pulled by the digest of a
+    /// multi-platform index, this is the index digest.
     pub manifest: Digest,
-    /// If `manifest` is an index, the manifest selected from it for this platform.
+    /// If `manifest` is a multi-platform OCI index, the manifest selected from it for this node's platform.
     pub platform_manifest: Option<Blob>,
     /// The CPU architecture, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
     pub config_blob: Blob,
-    /// The image's execution defaults.
+    /// The container image's execution defaults, such as its entrypoint and environment.
     pub config: ImageConfig,
-    /// The layers, base layer first.
+    /// The container image's layers, base layer first.
     pub layers: Vec<Layer>,
 }
 
-/// One layer of an image.
+/// One layer of a container image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
     /// The layer's blob as it was received, compressed or not.
@@ -39,61 +40,61 @@ pub struct Layer {
     pub diff_id: Digest,
 }
 
-/// An error loading an image from its manifest and config.
+/// An error loading a container image from its manifest and config.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The manifest or config could not be read.
+    /// The container image's manifest or config could not be read.
     #[error("failed to read {document} {digest}")]
     Read {
-        /// `manifest` or `configuration`.
+        /// Which of the image's documents is unreadable: `manifest` or `configuration`.
         document: &'static str,
         digest: Digest,
         #[source]
         cause: io::Error,
     },
-    /// The manifest or config is malformed.
+    /// The container image's manifest or config is malformed.
     #[error("failed to parse {document} {digest}")]
     Parse {
-        /// `manifest` or `configuration`.
+        /// Which of the image's documents is malformed: `manifest` or `configuration`.
         document: &'static str,
         digest: Digest,
         #[source]
         cause: serde_json::Error,
     },
-    /// The manifest or config contains a malformed or non-SHA-256 digest.
+    /// The container image's manifest or config contains a malformed or non-SHA-256 digest.
     #[error("{document} {digest} has an invalid blob reference")]
     Digest {
-        /// `manifest` or `configuration`.
+        /// Which of the image's documents contains the invalid digest: `manifest` or `configuration`.
         document: &'static str,
-        /// Digest of the document that contains the invalid reference.
+        /// Digest of the image manifest or config that contains the invalid blob reference.
         digest: Digest,
         #[source]
         cause: DigestError,
     },
-    /// The config contains an invalid value.
+    /// The container image's config contains an invalid value.
     #[error("invalid image config {digest}")]
     Config {
         digest: Digest,
         #[source]
         cause: ConfigError,
     },
-    /// The index has no manifest for this platform.
+    /// The multi-platform image index has no manifest for this node's platform.
     #[error(transparent)]
     Platform(#[from] PlatformError),
-    /// The manifest and the config list different numbers of layers.
+    /// The container image's manifest and config list different numbers of layers.
     #[error("manifest {digest} lists {layers} layers, but its config lists {diff_ids}")]
     LayerCount { digest: Digest, layers: usize, diff_ids: usize },
 }
 
 impl ImageStore {
-    /// Loads an image by its manifest digest, as returned by [`list`](Self::list).
+    /// Loads a container image by its manifest digest, as returned by [`list`](Self::list).
     pub fn image(&self, manifest: &Digest) -> Result<Image, ImageError> {
         Image::read(manifest, |blob| fs::read(self.blob_path(blob)))
     }
 }
 
 impl Image {
-    /// Assembles an image from documents that `read` fetches by digest.
+    /// Assembles a container image from its manifest and config, which `read` fetches by digest.
     pub(crate) fn read(
         digest: &Digest,
         mut read: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
@@ -124,7 +125,7 @@ impl Image {
         self.platform_manifest.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
     }
 
-    /// Returns all of the image's blobs except the top-level manifest or index.
+    /// Returns all of the container image's blobs except the top-level manifest or index.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
         self.platform_manifest
             .iter()

@@ -1,5 +1,5 @@
-//! Imports images from OCI layouts (tar archive or directory), Docker archives and plain root file system
-//! tars. Archives may be compressed.
+//! Imports container images from OCI layouts (tar archive or directory), Docker archives and plain root file
+//! system tars. Archives may be compressed.
 //!
 //! All blobs are staged and verified first. An image only becomes visible in the last step, when its
 //! reference is stored, so a failed import leaves nothing behind.
@@ -31,14 +31,14 @@ pub use self::commit::CommitOptions;
 pub use self::error::ImportError;
 pub(crate) use self::oci::REF_NAME;
 
-/// Options for importing images.
+/// Options for importing container images.
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
-    /// The name to give the image. If `None`, the names in the archive are used.
+    /// The name to give the imported container image. If `None`, the names in the archive are used.
     pub reference: Option<ImageReference>,
     /// The CPU architecture to select from a multi-platform image, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
-    /// Maximum total size of an archive's files after decompression.
+    /// Maximum total size of an image archive's files after decompression.
     pub max_bytes: u64,
 }
 
@@ -48,14 +48,15 @@ impl Default for ImportOptions {
     }
 }
 
-/// An imported image and the reference that it is stored under.
+/// An imported container image and the reference (name and tag) that it is stored under.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedImage {
     pub reference: ImageReference,
     pub image: Image,
 }
 
-/// An image found in the import source: its staged manifest and the names that the source gives it.
+/// A container image found in the archive or directory being imported: its manifest's digest and the names
+/// that it has there.
 struct Candidate {
     manifest: Digest,
     names: Vec<String>,
@@ -74,7 +75,7 @@ impl ImageStore {
         self.import_source(&source, staging, options)
     }
 
-    /// Imports the images of an unpacked OCI layout.
+    /// Imports the container images of an unpacked OCI layout.
     pub fn import_directory(
         &self,
         path: &Path,
@@ -84,7 +85,7 @@ impl ImageStore {
         self.import_source(&ImportSource::open_directory(path)?, staging, options)
     }
 
-    /// Creates a single-layer image from a tar of a root file system.
+    /// Creates a single-layer container image from a tar of a root file system.
     pub fn import_rootfs(
         &self,
         reader: impl Read,
@@ -116,8 +117,8 @@ impl ImageStore {
         Ok(imported)
     }
 
-    /// Moves the staged images into the store. Blobs are committed before names, so a name never refers to a
-    /// missing blob.
+    /// Moves imported container images from the staging directory into the image store. Blobs are committed
+    /// before names, so a name never refers to a missing blob.
     fn publish(&self, staging: &mut Staging<'_>, imported: &[ImportedImage]) -> Result<(), ImportError> {
         let mut names = Vec::new();
         for ImportedImage { reference, image } in imported {
@@ -142,7 +143,7 @@ fn find_images(
     docker::find_images(source, staging)?.ok_or(ImportError::NotAnImage)
 }
 
-/// Selects the images to import and the name of each.
+/// Selects which of an archive's container images to import, and the name of each.
 fn choose(
     candidates: Vec<Candidate>,
     wanted: Option<&ImageReference>,
@@ -178,7 +179,8 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, ImageReference)
     if named.is_empty() { Err(ImportError::Nameless) } else { Ok(named) }
 }
 
-/// Loads a staged image and verifies its architecture and that all of its blobs are present.
+/// Loads a container image from the import's staging directory, and verifies its architecture and that all of
+/// its blobs are present.
 fn check_image(
     manifest: &Digest,
     reference: ImageReference,
@@ -204,7 +206,8 @@ fn check_image(
     Ok(ImportedImage { reference, image })
 }
 
-/// Stages a generated JSON document. Keys are sorted, so that equal values have equal digests.
+/// Writes a generated image manifest or config to the import's staging directory. JSON keys are sorted, so
+/// that equal values have equal digests.
 fn stage_json(what: &str, value: &impl Serialize, staging: &mut Staging<'_>) -> Result<Digest, ImportError> {
     let sorted = serde_json::to_value(value).and_then(|value| serde_json::to_vec(&value));
     let bytes = sorted.map_err(|cause| ImportError::Document { path: what.to_owned(), cause })?;

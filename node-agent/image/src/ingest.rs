@@ -1,4 +1,5 @@
-//! Streams an image into the store blob by blob, as received from a registry or another node.
+//! Streams a container image into the node's image store blob by blob, as received from a registry or another
+//! node.
 //!
 //! ```text
 //! chunks --> hashed, written to tmp/ --> digest checked --> fsync --> blobs/
@@ -21,29 +22,29 @@ use crate::reference::ImageReference;
 use crate::store::{ImageStore, StoreError, io_error};
 use crate::unpack::{LayerError, UnpackLimits};
 
-/// Maximum number of chunks queued for the unpacking thread.
+/// Maximum number of chunks queued for the thread that unpacks an image layer.
 const UNPACK_QUEUE_CHUNKS: usize = 64;
 
-/// An in-progress write of an image to the store. Blocks garbage collection while it exists.
+/// An in-progress write of a container image to the image store. Blocks garbage collection while it exists.
 #[derive(Debug)]
 pub struct ImageIngest {
     store: ImageStore,
     _lock: FileLock,
 }
 
-/// The exclusive right to fetch a missing blob. Other fetchers of the same blob wait until the claim is
-/// dropped.
+/// The exclusive right to fetch a missing container image blob. Other fetchers of the same blob wait until
+/// the claim is dropped.
 #[derive(Debug)]
 pub struct BlobClaim {
     _lock: FileLock,
 }
 
-/// An image's JSON documents by digest: its manifest, its config and, if the image is identified by one, its
-/// index.
+/// A container image's JSON documents by digest: its manifest, its config and, if the image is identified by
+/// one, its multi-platform index.
 #[derive(Debug, Default)]
 pub struct ImageDocuments(BTreeMap<Digest, Vec<u8>>);
 
-/// An error storing a blob. No partial blob is left behind.
+/// An error storing a container image blob. No partial blob is left behind.
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
     /// The received content doesn't match the expected digest or size.
@@ -51,13 +52,13 @@ pub enum IngestError {
     Mismatch { actual: Digest, size: u64 },
     #[error("failed to write to the image store")]
     Write(#[from] io::Error),
-    /// The blob matches its digest but is not a valid layer.
-    #[error("failed to unpack the layer")]
+    /// The blob matches its digest but is not a valid image layer.
+    #[error("failed to unpack the image layer")]
     Unpack(#[from] LayerError),
 }
 
 impl ImageStore {
-    /// Starts writing an image to the store.
+    /// Starts writing a container image to the image store.
     pub fn start_ingest(&self) -> Result<ImageIngest, StoreError> {
         let lock = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         Ok(ImageIngest { store: self.clone(), _lock: lock })
@@ -65,32 +66,32 @@ impl ImageStore {
 }
 
 impl ImageDocuments {
-    /// Adds a document under the digest of its content.
+    /// Adds an image manifest, config or index under the digest of its content.
     pub fn add(&mut self, bytes: Vec<u8>) {
         self.0.insert(Digest::of(&bytes), bytes);
     }
 
-    /// Parses the image with the given digest from these documents.
+    /// Parses the container image with the given digest from the collected manifest, config and index.
     pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
         Image::read(digest, |digest| self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into()))
     }
 }
 
 impl ImageIngest {
-    /// Whether the store already contains `blob`.
+    /// Whether the container image store already contains `blob`.
     pub fn has(&self, blob: &Blob) -> bool {
         self.store.blob_path(&blob.digest).metadata().is_ok_and(|file| file.len() == blob.size)
     }
 
-    /// Waits until no one else is fetching `blob`, then claims it. Returns `None` if the store has the blob
-    /// by then.
+    /// Waits until no one else is fetching `blob`, then takes the lock for fetching it. Returns `None` if the
+    /// image store has the blob by then.
     pub fn claim(&self, blob: &Blob) -> io::Result<Option<BlobClaim>> {
         let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
         let lock = FileLock::acquire(&path, LockMode::Exclusive)?;
         Ok((!self.has(blob)).then_some(BlobClaim { _lock: lock }))
     }
 
-    /// Verifies and stores a blob.
+    /// Verifies a blob's digest and size, and adds it to the container image store.
     pub fn add_blob(&self, blob: &Blob, chunks: impl Iterator<Item: AsRef<[u8]>>) -> Result<(), IngestError> {
         let mut file = NamedTempFile::new_in(self.store.tmp_dir())?;
         let (mut hasher, mut size) = (Hasher::default(), 0);
@@ -149,7 +150,8 @@ impl ImageIngest {
         Ok(())
     }
 
-    /// Makes the image visible under `reference`. Fails if any of its blobs is missing.
+    /// Makes the container image visible in the image store under `reference`. Fails if any of its blobs is
+    /// missing.
     pub fn finish(&self, reference: &ImageReference, image: &Image) -> Result<(), StoreError> {
         if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
             return Err(io_error(

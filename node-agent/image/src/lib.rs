@@ -1,5 +1,5 @@
-//! A node's image store: a directory that is filled from archives or blob by blob, and whose images are
-//! unpacked into overlayfs layers.
+//! A node's container image store: a directory that is filled from archives or blob by blob, and whose images
+//! are unpacked into overlayfs layers.
 //!
 //! This crate verifies, stores, unpacks and exports images. It never runs or mounts anything, and never
 //! trusts an archive's own metadata. All calls block and use `std::io` readers and writers.

@@ -1,4 +1,4 @@
-//! Image manifests and indexes as served by registries, and platform selection from an index.
+//! Container image manifests and indexes as served by registries, and platform selection from an index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,11 +16,11 @@ pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 #[serde(rename_all = "camelCase")]
 pub struct ManifestOrIndex {
     pub media_type: Option<String>,
-    /// The manifests listed by an index. `None` for a manifest.
+    /// The per-platform manifests, if this is an OCI image index. `None` for a manifest.
     pub manifests: Option<Vec<Descriptor>>,
-    /// The image config of a manifest. `None` for an index.
+    /// The image config, if this is an OCI image manifest. `None` for an index.
     pub config: Option<Descriptor>,
-    /// The layers of a manifest, base layer first.
+    /// The layers of an OCI image manifest, base layer first.
     pub layers: Option<Vec<Descriptor>>,
 }
 
@@ -33,12 +33,12 @@ pub struct Descriptor {
     pub digest: Digest,
     /// Size of the blob in bytes.
     pub size: u64,
-    /// The target platform, for a manifest listed in an index.
+    /// The OS and CPU architecture, for a manifest listed in an OCI image index.
     pub platform: Option<Platform>,
     pub annotations: Option<BTreeMap<String, String>>,
 }
 
-/// An image's target platform, written as `linux/amd64` or `linux/amd64/v3`.
+/// A container image's target platform, written as `linux/amd64` or `linux/amd64/v3`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Platform {
     pub os: String,
@@ -48,12 +48,12 @@ pub struct Platform {
     pub variant: Option<String>,
 }
 
-/// The error returned when an index has no manifest for the requested platform.
+/// The error returned when an OCI image index has no manifest for the requested platform.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no image found for platform {wanted} (available: {})", available.join(", "))]
 pub struct PlatformError {
     pub wanted: String,
-    /// The platforms that the index has images for.
+    /// The platforms that the OCI index has images for.
     pub available: Vec<String>,
 }
 
@@ -91,7 +91,7 @@ impl Platform {
         Self { os: "linux".into(), architecture: host_architecture().into(), variant: None }
     }
 
-    /// Whether an image built for this platform satisfies `wanted`.
+    /// Whether a container image built for this platform satisfies `wanted`.
     pub fn matches(&self, wanted: &Self) -> bool {
         (&self.os, &self.architecture) == (&wanted.os, &wanted.architecture)
             && (wanted.variant.is_none() || self.variant == wanted.variant)

@@ -15,9 +15,10 @@ pub(crate) const BLOCK_BYTES: usize = 512;
 pub(crate) struct PaxRecords<'a>(Vec<(&'a [u8], &'a [u8])>);
 
 impl<'a> PaxRecords<'a> {
-    /// Extracts the records from the raw bytes between the content of one entry and the content of the next.
+    /// Extracts the pax records from the raw bytes between the content of one tar entry and the content of
+    /// the next.
     pub(crate) fn from_headers(bytes: &'a [u8]) -> io::Result<Self> {
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed extended header");
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed pax extended header");
         // Skip the previous entry's padding.
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
         while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
@@ -50,7 +51,7 @@ impl<'a> PaxRecords<'a> {
         Some(Self(records))
     }
 
-    /// Returns the last value recorded for `key`.
+    /// Returns the value of the last pax record for `key`.
     pub(crate) fn get(&self, key: &str) -> Option<&'a [u8]> {
         self.0.iter().rfind(|(name, _)| *name == key.as_bytes()).map(|(_, value)| *value)
     }

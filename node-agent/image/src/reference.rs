@@ -1,4 +1,4 @@
-//! Image references of the form `[host[:port]/]name[:tag][@digest]`.
+//! Container image references of the form `[host[:port]/]name[:tag][@digest]`.
 //!
 //! Parsing is strict: a reference that violates the grammar of the OCI distribution specification is rejected
 //! with an error that names the invalid part. References are normalized the way `docker` displays them: the
@@ -16,7 +16,7 @@ const DEFAULT_TAG: &str = "latest";
 const MAX_NAME: usize = 255;
 const MAX_TAG: usize = 128;
 
-/// A parsed, normalized image reference.
+/// A parsed, normalized container image reference, such as `redis:7`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageReference {
@@ -25,36 +25,36 @@ pub struct ImageReference {
     digest: Option<Digest>,
 }
 
-/// An error parsing an image reference.
+/// An error parsing a container image reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReferenceError {
-    /// The name is empty, or a separator is followed by an empty tag or digest.
+    /// The container image's name is empty, or a separator is followed by an empty tag or digest.
     #[error("invalid image reference `{text}`: the {part} is empty")]
     Empty {
         text: String,
-        /// `name`, `tag` or `digest`.
+        /// The empty part of the image reference: `name`, `tag` or `digest`.
         part: &'static str,
     },
-    /// A component of the name violates the reference grammar.
+    /// A component of the container image's name violates the OCI reference grammar.
     #[error(
         "invalid image reference `{text}`: name component `{part}` must consist of lowercase letters and digits, \
         separated by `.`, `_`, `__` or dashes"
     )]
     Name {
         text: String,
-        /// The offending path component.
+        /// The invalid path component of the container image's name.
         part: String,
     },
-    /// The name is too long.
+    /// The container image's name is too long.
     #[error("invalid image reference `{text}`: the name exceeds {MAX_NAME} bytes")]
     NameTooLong { text: String },
-    /// The tag violates the reference grammar.
+    /// The container image's tag violates the OCI reference grammar.
     #[error(
         "invalid image reference `{text}`: tag `{tag}` must be at most {MAX_TAG} letters, digits, `_`, `.` or `-`, \
         and must not start with `.` or `-`"
     )]
     Tag { text: String, tag: String },
-    /// The digest is not a valid SHA-256 digest.
+    /// The digest in the image reference is not a valid SHA-256 digest.
     #[error("invalid image reference `{text}`")]
     Digest {
         text: String,
@@ -64,17 +64,17 @@ pub enum ReferenceError {
 }
 
 impl ImageReference {
-    /// Host and path, without tag and digest.
+    /// The container image's registry host and repository path, without tag and digest.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The tag; `None` only where a digest is given instead.
+    /// The container image's tag; `None` only where a digest is given instead.
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
-    /// The manifest's digest, if the reference pins one.
+    /// The image manifest's digest, if the reference pins one.
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
@@ -85,7 +85,8 @@ impl ImageReference {
         Self { digest: Some(digest.clone()), ..self.clone() }
     }
 
-    /// Returns the form used in archives: the name with its tag, or with its digest if it has no tag.
+    /// Returns the image reference as written in image archives: the name with its tag, or with its digest if
+    /// it has no tag.
     pub(crate) fn short(&self) -> Self {
         let digest = if self.tag.is_some() { None } else { self.digest.clone() };
         Self { name: self.name.clone(), tag: self.tag.clone(), digest }
@@ -176,8 +177,8 @@ fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
     }
 }
 
-/// Whether the first component of a name is a registry host: it must be `localhost` or contain a dot or a
-/// port.
+/// Whether the first component of a container image's name is a registry host: it must be `localhost` or
+/// contain a dot or a port.
 fn is_host(text: &str) -> bool {
     let (host, port) = match text.split_once(':') {
         Some((host, port)) => (host, Some(port)),

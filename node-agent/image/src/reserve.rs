@@ -6,24 +6,24 @@ use std::path::PathBuf;
 /// Number of bytes read between two checks of the free disk space.
 const CHECK_INTERVAL_BYTES: usize = 256 << 10;
 
-/// Free disk space that incoming data, such as images, must not use up.
+/// Free disk space that incoming data, such as container images, must not use up.
 #[derive(Clone, Debug)]
 pub struct DiskReserve {
-    /// Any directory on the file system to check.
+    /// Any directory on the file system whose free space is checked.
     pub dir: PathBuf,
     /// Number of bytes to keep free.
     pub bytes: u64,
 }
 
 impl DiskReserve {
-    /// Returns the file system's free bytes, including the reserve.
+    /// Returns the file system's free bytes, including those that must be kept free.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         // A tmpfs without a limit reports zero blocks.
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
     }
 
-    /// Fails with `StorageFull` if less than the reserve is free.
+    /// Fails with `StorageFull` if the free disk space is below the amount that must be kept free.
     pub fn check(&self) -> io::Result<()> {
         if self.free_bytes()? >= self.bytes {
             return Ok(());
@@ -35,8 +35,8 @@ impl DiskReserve {
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
-    /// Wraps a reader whose data is being written to this disk. Reads fail once free space drops below the
-    /// reserve.
+    /// Wraps a reader whose data is being written to disk. Reads fail once the disk's free space drops below
+    /// the amount that must be kept free.
     pub fn guard<R: Read>(&self, inner: R) -> impl Read {
         Guarded { inner, reserve: self, unchecked_bytes: CHECK_INTERVAL_BYTES }
     }

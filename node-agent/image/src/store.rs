@@ -1,4 +1,4 @@
-//! The image store's directory layout: verified blobs, unpacked layers and image references.
+//! The container image store's directory layout: verified blobs, unpacked layers and image references.
 //!
 //! ```text
 //! references.json      reference -> manifest digest
@@ -25,17 +25,17 @@ use crate::durable::{FileLock, LockMode};
 use crate::reference::ImageReference;
 use crate::reserve::DiskReserve;
 
-/// An image store in a directory.
+/// A directory that stores container images.
 #[derive(Clone, Debug)]
 pub struct ImageStore {
     root: PathBuf,
     pub(crate) reserve: DiskReserve,
 }
 
-/// An error accessing the image store or updating its references.
+/// An error accessing the container image store or updating its image names.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// A file or directory of the store is not accessible.
+    /// A file or directory of the container image store is not accessible.
     #[error("image store: failed to {action} {path}")]
     Io {
         /// The failed operation, as a verb such as `read`.
@@ -44,7 +44,7 @@ pub enum StoreError {
         #[source]
         cause: io::Error,
     },
-    /// `references.json` is corrupt.
+    /// The image store's `references.json`, which maps image names to digests, is corrupt.
     #[error("image store: {path} is corrupt")]
     References {
         path: PathBuf,
@@ -53,14 +53,14 @@ pub enum StoreError {
     },
 }
 
-/// The content of `references.json`.
+/// The content of the image store's `references.json`, which maps image names to manifest digests.
 #[derive(Default, Serialize, Deserialize)]
 struct References {
     references: BTreeMap<ImageReference, Digest>,
 }
 
 impl ImageStore {
-    /// Opens the store, creating any missing directories and removing leftovers from a crash.
+    /// Opens the container image store, creating any missing directories and removing leftovers from a crash.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
         let store = Self { reserve: DiskReserve { dir: root.clone(), bytes: 0 }, root };
@@ -77,14 +77,14 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Makes the store reject writes once less than `bytes` of disk space is free.
+    /// Makes the container image store reject writes once less than `bytes` of disk space is free.
     #[must_use]
     pub fn with_reserve(mut self, bytes: u64) -> Self {
         self.reserve.bytes = bytes;
         self
     }
 
-    /// The store's directory.
+    /// The container image store's directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -94,8 +94,9 @@ impl ImageStore {
         Ok(self.read_references()?.references)
     }
 
-    /// Removes the current or former association of `reference` with `manifest`, and returns whether there
-    /// was one. The content remains until [`collect_garbage`](Self::collect_garbage) runs.
+    /// Untags a container image: removes the name `reference` from the image `manifest`, even if the tag has
+    /// since moved to another image. Returns whether a name was removed. The content remains until
+    /// [`collect_garbage`](Self::collect_garbage) runs.
     pub fn remove(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
         let pinned = reference.pinned(manifest);
         self.update_references(|references| {
@@ -105,8 +106,8 @@ impl ImageStore {
         })
     }
 
-    /// Adds `reference` to an image that is already named in the store. Returns `false` if there is no such
-    /// image.
+    /// Adds the name `reference` to a container image that already has a name in the image store. Returns
+    /// `false` if there is no such image.
     pub fn tag(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
         let _shared = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         let known = self.list()?.values().any(|digest| digest == manifest);
@@ -116,8 +117,8 @@ impl ImageStore {
         Ok(known)
     }
 
-    /// Points references at manifests that are already in the store. If a reference pointed to another image,
-    /// that image stays named by the reference pinned to its digest.
+    /// Tags container images that are already in the image store. If a tag pointed to another image, that
+    /// image keeps the name `NAME:TAG@DIGEST`.
     pub(crate) fn tag_images(&self, named: &[(ImageReference, Digest)]) -> Result<(), StoreError> {
         self.update_references(|references| {
             for (reference, digest) in named {
@@ -158,7 +159,7 @@ impl ImageStore {
         }
     }
 
-    /// Empties `tmp/`. The caller must hold the store lock exclusively.
+    /// Empties the image store's `tmp/` directory. The caller must hold the image store's lock exclusively.
     pub(crate) fn clear_tmp(&self) -> Result<(), StoreError> {
         let dir = self.tmp_dir();
         let entries = fs::read_dir(&dir).map_err(|cause| io_error("list", &dir, cause))?;
@@ -174,17 +175,18 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Takes the store lock in shared mode, which blocks garbage collection.
+    /// Takes the image store's lock in shared mode, which blocks garbage collection.
     pub(crate) fn lock_shared(&self) -> io::Result<FileLock> {
         FileLock::acquire(&self.lock_path(), LockMode::Shared)
     }
 
-    /// Returns the path of a blob, whether or not it exists. The file must not be modified.
+    /// Returns the path of a blob in the image store, whether or not it exists. The file must not be
+    /// modified.
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.blobs_dir().join(digest.hex())
     }
 
-    /// Returns the path of an unpacked layer, whether or not it exists yet.
+    /// Returns the path of an unpacked container image layer, whether or not it exists yet.
     pub fn layer_path(&self, diff_id: &Digest) -> PathBuf {
         self.layers_dir().join(diff_id.hex())
     }

@@ -73,7 +73,7 @@ pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>
 /// content passes through unchanged.
 pub(crate) struct HeaderRecorder<R> {
     inner: R,
-    /// The header bytes read so far, or `None` while an entry's content is being read.
+    /// The tar header bytes read so far, or `None` while a tar entry's content is being read.
     headers: Rc<RefCell<Option<Vec<u8>>>>,
 }
 
@@ -90,16 +90,16 @@ impl<R: Read> Read for HeaderRecorder<R> {
     }
 }
 
-/// An error from [`each_entry`].
+/// An error from iterating over a tar archive with [`each_entry`].
 pub(crate) enum WalkError<E> {
-    /// The archive is unreadable, is truncated or has too many entries.
+    /// The tar archive is unreadable, is truncated or has too many entries.
     Archive(io::Error),
-    /// The visitor callback returned an error.
+    /// The callback that handles each tar entry returned an error.
     Visit(E),
 }
 
 impl<E> WalkError<E> {
-    /// Converts to the visitor's error type, mapping archive errors with `archive`.
+    /// Converts to the error type of the per-entry callback, mapping tar archive errors with `archive`.
     pub(crate) fn unify(self, archive: impl FnOnce(io::Error) -> E) -> E {
         match self {
             Self::Archive(cause) => archive(cause),
@@ -120,7 +120,7 @@ pub(crate) fn each_entry<R: Read, E>(
     each_entry_with_headers(reader, max_entries, |entry, _| visit(entry))
 }
 
-/// Like [`each_entry`], but also passes the raw bytes of each entry's headers to the visitor.
+/// Like [`each_entry`], but also passes the raw bytes of each tar entry's headers to the callback.
 pub(crate) fn each_entry_with_headers<R: Read, E>(
     reader: R,
     max_entries: u64,

@@ -1,4 +1,4 @@
-//! Unpacks an image's layers into directories that overlayfs can stack.
+//! Unpacks a container image's layers into directories that overlayfs can stack.
 //!
 //! ```text
 //! blob (gzip, zstd, plain) -> tmp/layer-*/root/ -> diff id checked -> syncfs -> rename to layers/<hex>/
@@ -35,13 +35,13 @@ pub use self::entry::EntryError;
 
 const READ_BUFFER: usize = 256 << 10;
 
-/// Limits on an image's unpacked size, as protection against decompression bombs.
+/// Limits on a container image's unpacked size, as protection against decompression bombs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnpackLimits {
-    /// Maximum total size of all uncompressed layers. Also limits the total file size within one layer, which
-    /// sparse files can make larger than the archive.
+    /// Maximum total size of a container image's uncompressed layers. Also limits the total file size within
+    /// one layer, which sparse files can make larger than the archive.
     pub max_bytes: u64,
-    /// Maximum number of entries in one layer.
+    /// Maximum number of tar entries in one image layer.
     pub max_entries: u64,
 }
 
@@ -51,27 +51,28 @@ impl Default for UnpackLimits {
     }
 }
 
-/// An error unpacking an image. Completed layers are kept, and a partial layer never is.
+/// An error unpacking a container image. Completed layers are kept, and a partial layer never is.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    /// The store could not be locked.
-    #[error("failed to lock the store to unpack image {image}")]
+    /// The container image store could not be locked.
+    #[error("failed to lock the image store to unpack image {image}")]
     Lock {
         image: Digest,
         #[source]
         cause: io::Error,
     },
-    /// Creating the synthetic layer for directories that the image's layers only imply failed.
-    #[error("failed to create the implied parent directories of image {image}")]
+    /// Failed to create the extra top layer that sets the owner and mode of parent directories that have no
+    /// tar entry of their own in the image's layers.
+    #[error("failed to create the parent directories that the layers of image {image} omit")]
     Implied {
         image: Digest,
         #[source]
         cause: io::Error,
     },
-    /// The total size of the unpacked layers exceeds the limit.
+    /// The total size of the container image's unpacked layers exceeds the limit.
     #[error("unpacked size of image {image} exceeds the limit of {limit} bytes (`limits.image`)")]
     TooLarge { image: Digest, limit: u64 },
-    /// Unpacking one of the layers failed.
+    /// Unpacking one of the container image's layers failed.
     #[error("failed to unpack layer {layer} of image {image}")]
     Layer {
         image: Digest,
@@ -82,19 +83,20 @@ pub enum UnpackError {
     },
 }
 
-/// An error unpacking a layer.
+/// An error unpacking a container image layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// Setting up the working directory failed, for example for lack of space or permission.
-    #[error("failed to prepare a directory for the layer")]
+    /// Setting up the temporary directory for unpacking an image layer failed, for example for lack of space
+    /// or permission.
+    #[error("failed to prepare a directory for unpacking the image layer")]
     Prepare(#[source] io::Error),
-    /// The blob is unreadable, truncated, corrupt or larger than the limit.
+    /// The image layer's blob is unreadable, truncated, corrupt or larger than the size limit.
     #[error("failed to read the layer archive")]
     Archive(#[source] io::Error),
-    /// An entry of the layer's archive could not be unpacked.
+    /// An entry of the image layer's tar archive could not be unpacked.
     #[error("failed to unpack archive entry `{entry}`")]
     Entry {
-        /// The entry's path as written in the archive.
+        /// The tar entry's path as written in the archive.
         entry: String,
         #[source]
         cause: EntryError,
@@ -102,7 +104,7 @@ pub enum LayerError {
     /// The uncompressed layer's digest doesn't match the diff ID in the image config.
     #[error("diff ID mismatch: the uncompressed layer has digest {actual}, expected {expected}")]
     DiffId { expected: Digest, actual: Digest },
-    /// The unpacked directory could not be moved into the store.
+    /// The unpacked layer's directory could not be moved into the container image store.
     #[error("failed to store the unpacked layer")]
     Publish(#[source] io::Error),
 }
@@ -127,8 +129,8 @@ impl ImageStore {
         Ok(image.layers.iter().map(|layer| self.layer_path(&layer.diff_id)).collect())
     }
 
-    /// Unpacks a layer if necessary, makes sure that its blob matches its diff ID, and returns its
-    /// uncompressed size.
+    /// Unpacks an image layer if necessary, makes sure that its blob matches its OCI diff ID (digest of the
+    /// uncompressed tar), and returns its uncompressed size.
     fn ensure_layer(&self, layer: &Layer, limits: &UnpackLimits) -> Result<u64, LayerError> {
         let open = || File::open(self.blob_path(&layer.blob.digest));
         let bytes = match (self.ensure_layer_from(layer, limits, open)?, self.verified_bytes(layer)) {
@@ -142,8 +144,8 @@ impl ImageStore {
         Ok(bytes)
     }
 
-    /// Unpacks a layer from the blob that `open` returns. Returns the uncompressed size, or `None` if the
-    /// layer was already unpacked.
+    /// Unpacks an image layer from the blob that `open` returns. Returns the uncompressed size, or `None` if
+    /// the layer was already unpacked.
     pub(crate) fn ensure_layer_from<R: Read>(
         &self,
         layer: &Layer,
@@ -181,7 +183,8 @@ impl ImageStore {
     }
 }
 
-/// Passes a blob's decompressed tar to `read`, then verifies the diff ID. Returns the size of the tar.
+/// Passes an image layer's decompressed tar to `read`, then verifies the tar's digest (OCI diff ID). Returns
+/// the size of the tar.
 fn read_layer(
     layer: &Layer,
     blob: impl Read,
@@ -201,8 +204,8 @@ fn read_layer(
     Ok(bytes)
 }
 
-/// Moves an unpacked layer into place. Syncs first, because the final name asserts that the layer is
-/// complete.
+/// Moves an unpacked image layer into the image store. Syncs it to disk first, because a layer directory
+/// under its final name is assumed to be complete.
 fn publish(root: &Path, path: &Path) -> io::Result<()> {
     syncfs(File::open(root)?)?;
     std::fs::rename(root, path)

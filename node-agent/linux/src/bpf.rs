@@ -69,7 +69,7 @@ impl Map {
         bpf_syscall(MAP_UPDATE, &[self.raw_fd(), pointer(key), pointer(value), 0]).map(drop)
     }
 
-    /// Removes a key. Succeeds if it doesn't exist.
+    /// Removes a key from the BPF map. Succeeds if it doesn't exist.
     pub fn remove(&self, key: &[u32]) -> io::Result<()> {
         assert!(size_of_val(key) == self.key_bytes);
         match bpf_syscall(MAP_DELETE, &[self.raw_fd(), pointer(key)]) {
@@ -112,7 +112,7 @@ pub fn insn(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }
 
-/// Loads an iterator program. `iterator` is the BTF ID of the iterator to attach to.
+/// Loads a BPF iterator program. `iterator` is the BTF ID of the iterator to attach to.
 pub fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
     load_for(instructions, (TYPE_TRACING, ATTACH_ITERATOR), iterator)
 }
@@ -123,7 +123,8 @@ pub fn attach_getsockopt_hook(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> i
     attach(cgroup, instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), ALLOW_MULTI)
 }
 
-/// Attaches a program that may rewrite the address of one kind of socket call. It replaces an earlier program.
+/// Attaches a BPF program to a cgroup that may rewrite the address passed to one kind of socket call, such as
+/// connect(2). It replaces an earlier program.
 pub fn attach_socket_address_program(
     cgroup: BorrowedFd<'_>,
     instructions: &[u64],
@@ -132,7 +133,7 @@ pub fn attach_socket_address_program(
     attach(cgroup, instructions, (TYPE_SOCKET_ADDRESS, hook.into()), 0)
 }
 
-/// Attaches a program that decides which devices a cgroup may access. It replaces an earlier program.
+/// Attaches a BPF program that decides which devices a cgroup may access. It replaces an earlier program.
 pub fn attach_device_program(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
     attach(cgroup, instructions, (TYPE_DEVICE, ATTACH_DEVICE), 0)
 }
@@ -147,7 +148,7 @@ fn attach(
     bpf_syscall(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32]).map(drop)
 }
 
-/// Creates a socket storage map that holds three `u32`s per socket for the lifetime of the socket.
+/// Creates a BPF socket storage map that holds three `u32`s per socket for the lifetime of the socket.
 pub fn socket_storage() -> io::Result<OwnedFd> {
     const SOCKET_STORAGE: u64 = 24;
     const NO_PREALLOCATION: u64 = 1;
@@ -164,7 +165,7 @@ pub fn socket_storage() -> io::Result<OwnedFd> {
     )
 }
 
-/// Stores the value for a socket in a map created by [`socket_storage`].
+/// Stores the value for a socket in a BPF map created by [`socket_storage`].
 pub fn store(map: BorrowedFd<'_>, socket: BorrowedFd<'_>, value: &[u32; 3]) -> io::Result<()> {
     let key = [socket.as_raw_fd()];
     bpf_syscall(MAP_UPDATE, &[number(&map), pointer(&key), pointer(value), 0]).map(drop)
@@ -182,7 +183,7 @@ fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io
     bpf_syscall_fd(PROGRAM_LOAD, &attributes)
 }
 
-/// Runs an iterator program over `threads` and returns a file from which its output can be read.
+/// Runs a BPF iterator program over `threads` and returns a file from which its output can be read.
 pub fn iterate(program: BorrowedFd<'_>, threads: IteratorScope) -> io::Result<File> {
     // union bpf_iter_link_info: TID, PID.
     let info = match threads {

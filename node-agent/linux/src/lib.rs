@@ -1,4 +1,5 @@
-//! Linux facilities that several crates share. Each has exactly one wrapper, here.
+//! Wrappers for Linux facilities that several crates share: BPF, clocks, atomic file writes, `mountinfo` and
+//! perf events.
 
 pub mod bpf;
 pub mod clock;

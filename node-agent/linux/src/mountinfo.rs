@@ -10,7 +10,7 @@ pub struct MountEntry<'a> {
     pub id: u64,
     /// The file system's device, as `major:minor`.
     pub device: &'a str,
-    /// The directory of the file system that is mounted.
+    /// The directory within the file system that forms the root of this mount.
     pub root: PathBuf,
     pub point: PathBuf,
     /// The options of this mount, starting with `ro` or `rw`.
@@ -20,7 +20,8 @@ pub struct MountEntry<'a> {
     pub super_options: &'a str,
 }
 
-/// The mounts in the order of the file. Of several mounts at one point, the last is on top.
+/// Parses `/proc/PID/mountinfo` into its mounts, in order. Of several mounts at one mount point, the last is
+/// on top.
 pub fn mounts(mountinfo: &str) -> impl Iterator<Item = MountEntry<'_>> {
     mountinfo.lines().filter_map(MountEntry::parse)
 }
@@ -30,7 +31,8 @@ impl MountEntry<'_> {
         self.super_options.split(',').any(|option| option == name)
     }
 
-    /// If this is a cgroup hierarchy, the directory of a process in it. `memberships` is its `/proc/PID/cgroup`.
+    /// If this mount is a cgroup hierarchy, returns the directory of a process's cgroup in it. `memberships`
+    /// is the process's `/proc/PID/cgroup`.
     pub fn cgroup_dir(&self, memberships: &str) -> Option<PathBuf> {
         let is_this_hierarchy = |controllers: &str| match self.fs_type {
             "cgroup2" => controllers.is_empty(),

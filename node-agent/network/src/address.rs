@@ -1,4 +1,4 @@
-//! MAC addresses and link names, derived from IP addresses and instance ids.
+//! MAC addresses and network interface names, derived from IP addresses and task instance IDs.
 //!
 //! The functions are pure, so the source and target of a migration compute the same values without
 //! coordination.
@@ -9,7 +9,8 @@ use std::net::Ipv4Addr;
 /// First two bytes of every Dray MAC address: locally administered and unicast.
 const MAC_PREFIX: [u8; 2] = [0x02, 0xd7];
 
-/// Name prefix of the host end of every instance's veth pair. [`crate::veth`] uses it to find leftover links.
+/// Name prefix of the host end of every task's veth pair. [`crate::veth`] uses it to find leftover
+/// interfaces.
 pub const HOST_END_PREFIX: &str = "dv";
 
 /// An Ethernet address.
@@ -17,7 +18,8 @@ pub const HOST_END_PREFIX: &str = "dv";
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// Derives the MAC address for a cluster IP: `02:d7` followed by the four bytes of `ip`.
+    /// Derives the MAC address for an IP address in the cluster network: `02:d7` followed by the four bytes
+    /// of `ip`.
     pub fn of(ip: Ipv4Addr) -> Self {
         let [a, b, c, d] = ip.octets();
         Self([MAC_PREFIX[0], MAC_PREFIX[1], a, b, c, d])
@@ -37,7 +39,8 @@ impl fmt::Display for Mac {
     }
 }
 
-/// Returns the name of the host end of an instance's veth pair: at most 15 bytes, and stable across restarts.
+/// Returns the interface name of the host end of a task instance's veth pair: at most 15 bytes, and stable
+/// across restarts.
 pub fn host_end_name(instance: &str) -> String {
     let hash = stable_hash(instance.as_bytes());
     format!("{HOST_END_PREFIX}{:013x}", hash >> 12)

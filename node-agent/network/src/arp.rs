@@ -40,7 +40,7 @@ pub(crate) struct ArpRequest {
 }
 
 impl ArpRequest {
-    /// Parses a frame read from a packet socket. Returns `None` unless it is an ARP request.
+    /// Parses an Ethernet frame read from a packet socket. Returns `None` unless it is an ARP request.
     pub(crate) fn parse(packet: &[u8]) -> Option<ArpRequest> {
         let frame: &[u8; FRAME_BYTES] = packet.get(OFFLOAD_HEADER_BYTES..)?.first_chunk()?;
         let (head, addresses) = (&frame[12..22], &frame[22..]);

@@ -2,7 +2,8 @@
 //! ports.
 //!
 //! A port of a bridge that is down neither receives nor sends, and the node's own network stack never sees
-//! its frames. An instance is blocked by attaching it to such a bridge (see [`crate::ingress_block`]).
+//! its frames. A task's traffic is blocked by attaching its veth to such a bridge (see
+//! [`crate::ingress_block`]).
 //!
 //! MAC learning is disabled on all ports of `dray0`; see the crate documentation.
 
@@ -15,10 +16,10 @@ use crate::netlink::{Link, LinkError, Netlink, by_index};
 /// The bridge that connects a node's containers.
 pub const BRIDGE: &str = "dray0";
 
-/// The bridge that is always down, so that its ports pass no traffic.
+/// The Linux bridge that is always down. Attaching a task's veth to it blocks all of the task's traffic.
 pub const VOID_BRIDGE: &str = "dray-void";
 
-/// The desired state of a bridge.
+/// The desired state of a Linux bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BridgeSpec {
     pub name: &'static str,
@@ -32,7 +33,7 @@ pub struct BridgeSpec {
     pub up: bool,
 }
 
-/// One change to a bridge.
+/// One configuration change to a Linux bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BridgeStep {
     /// Create the bridge with the desired MAC address.
@@ -45,7 +46,7 @@ pub enum BridgeStep {
     Down,
 }
 
-/// Lists the changes that bring a bridge to its desired state. Pure.
+/// Lists the changes that bring a Linux bridge to its desired state, without applying them.
 pub fn plan_bridge(want: &BridgeSpec, have: Option<&Link>, addresses: &[Ipv4Net]) -> Vec<BridgeStep> {
     let mut steps = Vec::new();
     match (have, want.mac) {
@@ -68,7 +69,7 @@ pub fn plan_bridge(want: &BridgeSpec, have: Option<&Link>, addresses: &[Ipv4Net]
     steps
 }
 
-/// Creates or updates a bridge to match `want`, and returns its link.
+/// Creates or updates a Linux bridge to match `want`, and returns its network interface.
 pub async fn ensure_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<Link, LinkError> {
     let have = netlink.find(want.name).await?;
     let addresses = match &have {
@@ -111,7 +112,7 @@ async fn create_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<(), LinkE
     netlink.create(want.name, message.build()).await
 }
 
-/// Attaches a link to `bridge` as a port. Idempotent.
+/// Attaches a network interface to `bridge` as a port. Idempotent.
 pub(crate) async fn attach(netlink: &Netlink, port: &Link, bridge: u32) -> Result<(), LinkError> {
     if port.controller == Some(bridge) {
         return Ok(());
@@ -120,23 +121,24 @@ pub(crate) async fn attach(netlink: &Netlink, port: &Link, bridge: u32) -> Resul
     netlink.change("change the bridge of", &port.name, message).await
 }
 
-/// The purpose of a port of `dray0`, which determines the flooded frames it receives in addition to those
-/// forwarded to it.
+/// The purpose of a port of the container bridge `dray0`, which determines the flooded Ethernet frames it
+/// receives in addition to those forwarded to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PortRole {
-    /// An instance's port. Receives broadcast, multicast and unknown unicast frames.
+    /// The bridge port of a task's veth. Receives broadcast, multicast and unknown unicast frames.
     Instance,
-    /// The packet buffer's port, for frames addressed to frozen instances. Receives no flooded frames.
+    /// The bridge port where Ethernet frames for frozen tasks are buffered during a migration. Receives no
+    /// flooded frames.
     Buffer,
     /// The VXLAN port to other nodes. Receives no flooded frames. The kernel answers ARP requests for
     /// addresses forwarded to it.
     Tunnel,
-    /// The endpoint miss port. Receives ARP requests that the kernel can't answer and unknown unicast frames,
-    /// but nothing from the tunnel.
+    /// The bridge port on which the agent sees traffic to IP addresses whose node is unknown. Receives ARP
+    /// requests that the kernel can't answer and unknown unicast frames, but nothing from the VXLAN tunnel.
     Miss,
 }
 
-/// Disables learning on a bridge port and sets its flooding options. Call this whenever the port joins a
+/// Disables MAC learning on a bridge port and sets its flooding options. Call this whenever the port joins a
 /// bridge, because leaving one resets the options.
 pub(crate) async fn set_port(netlink: &Netlink, port: &Link, role: PortRole) -> Result<(), LinkError> {
     let floods = matches!(role, PortRole::Instance | PortRole::Miss);

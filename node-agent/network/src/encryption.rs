@@ -25,7 +25,7 @@ use crate::tool;
 
 /// The binary that configures WireGuard keys and peers.
 const WG: &str = "wg";
-/// Placeholder address of the WireGuard link. It is the same on every node and carries no traffic.
+/// Placeholder IP address of the WireGuard interface. It is the same on every node and carries no traffic.
 const WIREGUARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
 /// WireGuard's default UDP port.
 pub const WIREGUARD_PORT: u16 = 51820;
@@ -41,10 +41,10 @@ pub enum EncryptionError {
     /// `wg` exited with an error. Holds its stderr.
     #[error("{WG} failed: {0}")]
     Refused(String),
-    /// The WireGuard link, its route or its routing rule could not be created.
+    /// The WireGuard interface, its route or its routing rule could not be created.
     #[error("failed to set up the WireGuard link (the kernel must support WireGuard)")]
     Link(#[from] LinkError),
-    /// No link has the underlay address, or its MTU is too small.
+    /// No network interface has the node's underlay (physical network) address, or its MTU is too small.
     #[error(transparent)]
     Underlay(#[from] NodeNetworkError),
     /// The node's network namespace could not be entered.

@@ -18,7 +18,8 @@ use crate::node::{NodeNetwork, set_sysctl};
 /// The binary that loads the ruleset.
 const NFT: &str = "nft";
 
-/// A sample ruleset with features that the firewall needs and that not every kernel has.
+/// A sample nftables ruleset that tests for kernel features that the firewall needs and that not every kernel
+/// has.
 const PROBE_RULESET: &str = "
 table bridge dray {
     chain probe {
@@ -34,7 +35,7 @@ table ip dray {
 }
 ";
 
-/// Directory of the per-link IPv4 sysctls.
+/// Directory of the per-interface IPv4 sysctls.
 const LINK_SYSCTL_DIR: &str = "/proc/sys/net/ipv4/conf";
 
 /// Minimum conntrack timeout for half-closed TCP connections, in seconds.
@@ -43,7 +44,7 @@ const HALF_CLOSED_TIMEOUT_S: u32 = 3600;
 /// The input from which a node's firewall ruleset is rendered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallRules {
-    /// The IP address of each instance on this node. Packets from an instance with any other source address
+    /// The IP address of each task instance on this node. Packets from a task with any other source address
     /// are dropped.
     pub instances: BTreeMap<String, Ipv4Addr>,
     /// Tasks on this node that are not migrating. Their external clients are not masqueraded, so the tasks
@@ -71,7 +72,7 @@ pub enum FirewallError {
     /// `nft` rejected the ruleset. Holds the first lines of its stderr.
     #[error("{NFT} rejected the firewall rules: {0}")]
     Refused(String),
-    /// A link's `forwarding` sysctl could not be written.
+    /// A network interface's `forwarding` sysctl could not be written.
     #[error("failed to enable IP forwarding in {LINK_SYSCTL_DIR}")]
     Forward(#[source] io::Error),
     /// Stale conntrack entries could not be deleted, so UDP traffic may still go to tasks that are gone.
@@ -132,8 +133,9 @@ fn is_router() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|on| on.trim() == "1")
 }
 
-/// Enables IP forwarding on each existing link, so that inbound packets and replies can reach tasks. The
-/// global setting stays off, which is how the next agent knows that the machine is not a router.
+/// Enables IP forwarding on each existing network interface, so that inbound packets and replies can reach
+/// tasks. The global `ip_forward` stays off, so that a restarted agent can still tell that the machine is not
+/// a router.
 fn enable_link_forwarding() -> io::Result<()> {
     for link in fs::read_dir(LINK_SYSCTL_DIR)? {
         let setting = link?.path().join("forwarding");

@@ -41,8 +41,8 @@ use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::node::NodeNetwork;
 
-/// Top byte of the conntrack mark of a connection whose gateway is another node. The other bytes are the low
-/// bytes of the gateway's address.
+/// Top byte of the conntrack mark of an external connection whose NAT is done by another node (its gateway).
+/// The other bytes are the low bytes of that node's address.
 pub(crate) const GATEWAY_MARK: u32 = 0xd7 << 24;
 /// Selects the bits of a conntrack mark that hold [`GATEWAY_MARK`].
 pub(crate) const GATEWAY_MARK_MASK: u32 = 0xff << 24;
@@ -56,8 +56,8 @@ const UDP_TIMEOUT_S: u32 = 180;
 const ESTABLISHED: u8 = 3;
 /// The first TCP conntrack state in which both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
-/// Disables TCP window tracking, because this node sees only one direction of the connection
-/// (`IP_CT_TCP_FLAG_BE_LIBERAL`).
+/// Conntrack flag that disables TCP window tracking (`IP_CT_TCP_FLAG_BE_LIBERAL`). Needed for a migrated
+/// task's external connections, of which this node sees only one direction.
 const LIBERAL: u8 = 0x08;
 /// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
 const TCP_FLAGS_ORIGINAL: u16 = 4;
@@ -78,7 +78,7 @@ pub struct Flow {
     pub gateway: Ipv4Addr,
 }
 
-/// An error while listing or rerouting external connections.
+/// An error while listing or rerouting tasks' connections to hosts outside the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowError {
     /// A conntrack netlink request failed.
@@ -88,7 +88,7 @@ pub enum FlowError {
         #[source]
         cause: io::Error,
     },
-    /// The route to a connection's gateway node could not be added.
+    /// The route to the node that performs NAT for an external connection could not be added.
     #[error(transparent)]
     Route(#[from] LinkError),
     /// The node's network namespace could not be entered.
@@ -97,9 +97,9 @@ pub enum FlowError {
 }
 
 impl NodeNetwork {
-    /// Lists the external connections of a task that is migrating away, whether their gateway is this node or
-    /// another. Inbound connections that are still in the handshake are deleted from conntrack, so that the
-    /// client's retry reaches the task's new node.
+    /// Lists the external connections of a task that is migrating away, whichever node performs NAT for them.
+    /// Inbound connections that are still in the handshake are deleted from conntrack, so that the client's
+    /// retry reaches the task's new node.
     pub fn flows(&self, task: Ipv4Addr) -> Result<Vec<Flow>, FlowError> {
         let (range, own) = (self.spec().overlay, self.spec().overlay.addr());
         self.with_conntrack(|table| {
@@ -134,7 +134,8 @@ impl NodeNetwork {
         Ok(count)
     }
 
-    /// Routes the external connections of a task that migrated here through their gateway nodes.
+    /// Routes the external connections of a task that migrated here through the nodes where they were opened,
+    /// which still perform NAT for them.
     pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
         let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != own).collect();
@@ -149,7 +150,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Adds a policy route that sends packets carrying a gateway's mark to that gateway. Idempotent.
+    /// Adds a policy route that sends packets marked for `gateway`, the node that performs NAT for their
+    /// connection, to that node. Idempotent.
     async fn ensure_gateway_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.bridge());
         let mark = mark_of(gateway);
@@ -189,7 +191,8 @@ pub(crate) fn delete_stale_udp_entries(
     Ok(())
 }
 
-/// Returns the conntrack mark for connections whose gateway is this address.
+/// Returns the conntrack mark for external connections whose NAT is done by the node with the address
+/// `gateway`.
 fn mark_of(gateway: Ipv4Addr) -> u32 {
     GATEWAY_MARK | u32::from(gateway) & !GATEWAY_MARK_MASK
 }
@@ -249,8 +252,8 @@ impl Conntrack {
         }
     }
 
-    /// Adds an entry for a connection whose gateway is another node, replacing any entry with the same
-    /// addresses and ports.
+    /// Adds a conntrack entry for an external connection whose NAT is done by another node, replacing any
+    /// entry with the same addresses and ports.
     fn insert(&mut self, flow: &Flow) -> io::Result<()> {
         let ends = AddressPair { from: flow.task, to: flow.outside };
         self.delete(ends, flow.transport)?;
@@ -417,7 +420,8 @@ impl ConntrackEntry {
         (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some(*task.ip())
     }
 
-    /// Returns the connection as its task sees it, if it is open and a node performs NAT for it.
+    /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node performs
+    /// NAT for it.
     fn flow(&self, own: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
         let has_remote_gateway = self.mark & GATEWAY_MARK_MASK == GATEWAY_MARK;
@@ -443,19 +447,18 @@ impl ConntrackEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
 /// The backends of a port that is published on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublishedPort {
-    /// The tasks from which one is chosen for each connection.
+    /// The tasks behind the published port, from which one is chosen for each connection.
     pub backends: Service,
-    /// The port on which the tasks listen.
+    /// The container port on which the backend tasks listen.
     pub port: u16,
-    /// All ready tasks, including those that this node doesn't choose from.
+    /// All ready tasks behind the published port, including those to which this node sends no new
+    /// connections.
     pub ready: BTreeSet<Ipv4Addr>,
 }

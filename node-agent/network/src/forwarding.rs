@@ -1,9 +1,9 @@
 //! Forwarding (FDB) and neighbor entries for addresses on *other* nodes.
 //!
 //! Entries are added on demand ([`crate::miss`]). Three tables are involved: the neighbor table lets the
-//! bridge answer ARP requests, the bridge's FDB selects the tunnel port, and the tunnel's FDB selects the
-//! node. Entries of local tasks belong to [`crate::ingress_block`]: while a MAC points at a local instance, this
-//! module never redirects it, however stale the caller's state is.
+//! bridge answer ARP requests, the bridge's FDB selects the VXLAN tunnel's port, and the tunnel's FDB selects
+//! the node. Entries of local tasks belong to [`crate::ingress_block`]: while a MAC points at a local task,
+//! this module never redirects it, however stale the caller's state is.
 //!
 //! ```text
 //!   a task migrates from node 1 to node 2:   node 1: buffer -> tunnel, tunnel: -> node 2
@@ -34,7 +34,7 @@ use crate::vxlan::TUNNEL;
 const FLOOD_MAC: Mac = Mac([0; 6]);
 
 /// State of an FDB entry that never expires and is forwarded rather than delivered to the bridge itself:
-/// `NUD_NOARP | NUD_REACHABLE`. The tunnel requires one flag, and the bridge reads the other.
+/// `NUD_NOARP | NUD_REACHABLE`. The VXLAN device requires one flag, and the bridge reads the other.
 const STATIC: NeighbourState = NeighbourState::Other(0x42);
 
 /// The unit in which the kernel reports the age of an FDB entry (`USER_HZ`, the same on all supported
@@ -46,35 +46,36 @@ const TICKS_PER_SECOND: u32 = 100;
 pub enum ForwardingPort {
     /// The VXLAN tunnel to other nodes.
     Tunnel,
-    /// An instance on this node.
+    /// The veth of a task on this node.
     Local,
-    /// The packet buffer of a frozen instance.
+    /// The bridge port where packets for a frozen task are buffered during a migration.
     Buffer,
 }
 
-/// The tunnel's FDB entry for an address on another node.
+/// The VXLAN tunnel's FDB entry for a task address on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemoteEndpoint {
-    /// Underlay address of the node that hosts the endpoint.
+    /// Underlay (physical network) address of the node that hosts the task.
     pub node: Ipv4Addr,
-    /// Time since the entry was last used.
+    /// Time since the FDB entry was last used.
     pub idle: Duration,
 }
 
 /// A snapshot of the kernel's forwarding databases (FDBs).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardingTables {
-    /// The tunnel's FDB.
+    /// The VXLAN tunnel's forwarding database: the node that hosts each remote task address.
     pub remote: BTreeMap<Ipv4Addr, RemoteEndpoint>,
-    /// The bridge's FDB.
+    /// The bridge's forwarding database: the port for each MAC address.
     pub ports: BTreeMap<Mac, ForwardingPort>,
-    /// Flood destinations of the tunnel. Only agents of version 0.1 created them.
+    /// The nodes to which the VXLAN tunnel floods frames. Only agents of version 0.1 created such FDB
+    /// entries.
     flood: BTreeSet<Ipv4Addr>,
 }
 
 impl NodeNetwork {
-    /// Forwards traffic for `address` to `node`, replacing any previous node. Idempotent, and restores
-    /// missing entries.
+    /// Forwards traffic for the task IP `address` to `node`, replacing any previous node. Idempotent, and
+    /// restores missing FDB and neighbor entries.
     pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
         let mut elsewhere = self.remote_endpoints.lock().await;
         // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
@@ -90,7 +91,7 @@ impl NodeNetwork {
         ignore_errno(libc::EEXIST, way.execute().await, "add a bridge forwarding entry for")
     }
 
-    /// Removes the forwarding and neighbor entries of a remote address. Idempotent.
+    /// Removes the FDB and neighbor entries of a task address on another node. Idempotent.
     pub async fn remove_endpoint(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let mut elsewhere = self.remote_endpoints.lock().await;
         let mac = Mac::of(address);
@@ -101,7 +102,7 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Returns all known remote addresses, each with the underlay address of its node.
+    /// Returns all known addresses of tasks on other nodes, each with the underlay address of its node.
     pub async fn endpoints(&self) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
         self.remote_endpoints.lock().await.clone()
     }
@@ -111,8 +112,8 @@ impl NodeNetwork {
         self.remote_endpoints.lock().await.get(&address).copied()
     }
 
-    /// Stops sending a task's frames to the packet buffer, and forwards them to the task's node if that is
-    /// known.
+    /// Stops buffering the Ethernet frames addressed to a task, and forwards them to the task's node if that
+    /// is known.
     pub(crate) async fn resume_forwarding(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let elsewhere = self.remote_endpoints.lock().await;
         if elsewhere.contains_key(&address) {
@@ -123,8 +124,8 @@ impl NodeNetwork {
             .await
     }
 
-    /// Adopts the remote endpoints that a previous agent left in the kernel, and deletes its packet buffer
-    /// entries and flood destinations.
+    /// Takes over the FDB entries for remote tasks that a previous agent process left in the kernel, and
+    /// deletes its FDB entries for packet buffering and flooding.
     pub(crate) async fn adopt_forwarding(&self) -> Result<(), LinkError> {
         let ForwardingTables { remote, ports, flood } = self.forwarding_tables().await?;
         let mut elsewhere = self.remote_endpoints.lock().await;
@@ -138,7 +139,7 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Reads the FDBs of the bridge and the tunnel.
+    /// Reads the forwarding databases (FDBs) of the bridge and the VXLAN tunnel.
     pub async fn forwarding_tables(&self) -> Result<ForwardingTables, LinkError> {
         let request = self.netlink().handle().neighbours().get();
         let mut entries = request.set_address_family(AddressFamily::Bridge).execute();
@@ -227,8 +228,8 @@ fn link_address(entry: &NeighbourMessage) -> Option<Mac> {
     })
 }
 
-/// Returns the destination node of a tunnel FDB entry. These messages have the family `AF_BRIDGE`, so the
-/// address may arrive as raw bytes.
+/// Returns the destination node of a VXLAN FDB entry. These netlink messages have the family `AF_BRIDGE`, so
+/// the address may arrive as raw bytes.
 fn node_address(entry: &NeighbourMessage) -> Option<Ipv4Addr> {
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(node)) => Some(*node),
@@ -239,7 +240,7 @@ fn node_address(entry: &NeighbourMessage) -> Option<Ipv4Addr> {
     })
 }
 
-/// Returns the time since a tunnel FDB entry was last used.
+/// Returns the time since a VXLAN FDB entry was last used.
 fn idle(entry: &NeighbourMessage) -> Duration {
     let ticks = entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::CacheInfo(info) => Some(info.used),

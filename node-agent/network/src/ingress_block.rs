@@ -1,4 +1,5 @@
-//! An instance's ingress block: while it is on, no packet reaches the container, and none leaves it either.
+//! Blocks a task's network traffic, for example during a migration: while the *ingress block* is on, no
+//! packet reaches the container, and none leaves it either.
 //!
 //! ```text
 //!   on:  host end is a port of dray-void, which is down   (also the state of a new veth pair)
@@ -17,32 +18,33 @@ use crate::bridge::{self, PortRole};
 use crate::netlink::{Link, LinkError};
 use crate::node::NodeNetwork;
 
-/// Whether an instance's network traffic is blocked.
+/// Whether a task's network traffic is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IngressBlock {
-    /// Traffic is blocked in both directions.
+    /// The task's network traffic is blocked in both directions.
     On,
-    /// Traffic flows normally.
+    /// The task's network traffic flows normally.
     Off,
 }
 
 impl IngressBlock {
-    /// Derives the block state from the bridge that a host end is attached to. `bridge` is the index of
-    /// `dray0`.
+    /// Derives whether a task's traffic is blocked from the bridge that the host end of its veth pair is
+    /// attached to. `bridge` is the interface index of `dray0`.
     pub(crate) fn of(host_end: &Link, bridge: u32) -> Self {
         if host_end.controller == Some(bridge) { Self::Off } else { Self::On }
     }
 }
 
 impl NodeNetwork {
-    /// Blocks all traffic to and from an instance. Frames for it are dropped unless they are buffered
-    /// ([`crate::packet_buffer`]).
+    /// Blocks all network traffic to and from a task instance. Packets for it are dropped unless they are
+    /// buffered ([`crate::packet_buffer`]).
     pub async fn block_ingress(&self, instance: &str) -> Result<(), LinkError> {
         let link = self.netlink().get(&host_end_name(instance)).await?;
         bridge::attach(self.netlink(), &link, self.void()).await
     }
 
-    /// Unblocks an instance's traffic and points the MAC of its task's `address` at the instance.
+    /// Unblocks a task instance's network traffic, and makes the bridge forward frames for the task's IP
+    /// `address` to the instance's veth.
     pub async fn unblock_ingress(&self, instance: &str, address: Ipv4Addr) -> Result<(), LinkError> {
         self.cancel_relay(address).await;
         let link = self.netlink().get(&host_end_name(instance)).await?;
@@ -51,7 +53,7 @@ impl NodeNetwork {
         self.steer(Mac::of(address), link.index, &link.name).await
     }
 
-    /// Returns whether an instance's traffic is blocked, or `None` if it has no veth pair.
+    /// Returns whether a task instance's network traffic is blocked, or `None` if it has no veth pair.
     pub async fn ingress_block(&self, instance: &str) -> Result<Option<IngressBlock>, LinkError> {
         let link = self.netlink().find(&host_end_name(instance)).await?;
         Ok(link.map(|link| IngressBlock::of(&link, self.bridge())))

@@ -1,8 +1,9 @@
-//! Endpoint misses: frames sent on this node to addresses for which the kernel has no forwarding entry.
+//! Endpoint misses: Ethernet frames sent on this node to task addresses for which the kernel has no
+//! forwarding entry.
 //!
-//! An instance resolves a peer's MAC with ARP first. The kernel replies for addresses it knows
+//! A task resolves a peer's MAC with ARP first. The kernel replies for addresses it knows
 //! ([`crate::forwarding`]). Other ARP requests arrive here, as do packets whose forwarding entry was removed.
-//! The listener looks up the endpoint's node and adds the entry. The ARP request is then answered, or the
+//! The listener looks up the destination's node and adds the entry. The ARP request is then answered, or the
 //! packet forwarded, so the sender doesn't have to retransmit: ARP would retry only after a second.
 //!
 //! ```text
@@ -27,31 +28,32 @@ use crate::arp::ArpRequest;
 use crate::netns::NetNsError;
 use crate::sys::{OFFLOAD_HEADER_BYTES, PacketSocket};
 
-/// Socket buffer size for unprocessed misses. Frames that don't fit are dropped, and their senders
-/// retransmit.
+/// Size of the socket buffer for unprocessed Ethernet frames to addresses whose node is unknown. Frames that
+/// don't fit are dropped, and their senders retransmit.
 const MISS_BUFFER_BYTES: i32 = 1 << 20;
 
-/// Receives frames sent to addresses whose node is unknown.
+/// Receives Ethernet frames sent to task addresses whose node is unknown.
 #[derive(Debug)]
 pub struct MissListener {
     socket: AsyncFd<PacketSocket>,
 }
 
-/// A frame sent on this node to a cluster address that has no forwarding entry.
+/// An Ethernet frame sent on this node to a task address that has no forwarding entry yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointMiss {
     address: Ipv4Addr,
-    /// The captured frame: an ARP request for the address, or a packet to it.
+    /// The captured Ethernet frame: an ARP request for the unknown address, or a packet to it.
     frame: Vec<u8>,
 }
 
-/// An error while receiving or resolving endpoint misses.
+/// An error while receiving or delivering packets for task addresses whose node is not known yet.
 #[derive(Debug, thiserror::Error)]
 pub enum MissError {
     /// The packet socket could not be opened or read.
     #[error("failed to receive packets for unknown addresses on {MISS_PEER}")]
     Receive(#[from] io::Error),
-    /// An ARP message or a waiting packet could not be sent.
+    /// An ARP message, or a packet that was waiting for its destination's node to be looked up, could not be
+    /// sent.
     #[error("failed to send an ARP message or pending packet for {address}")]
     Send {
         address: Ipv4Addr,
@@ -70,7 +72,8 @@ pub enum MissError {
 }
 
 impl EndpointMiss {
-    /// Parses a captured frame. Returns `None` unless it is an ARP request or is addressed to a Dray MAC.
+    /// Parses a captured Ethernet frame. Returns `None` unless it is an ARP request or is addressed to a MAC
+    /// with Dray's prefix.
     fn parse(mut frame: Vec<u8>) -> Option<EndpointMiss> {
         let to = frame.get(OFFLOAD_HEADER_BYTES..)?.first_chunk().copied().map(Mac)?;
         let address = ArpRequest::parse(&frame).map(|request| request.address).or(to.ip())?;
@@ -79,24 +82,25 @@ impl EndpointMiss {
         Some(EndpointMiss { address, frame })
     }
 
-    /// The destination address that has to be looked up.
+    /// The destination IP address, whose node has to be looked up.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// The cluster IP derived from the frame's source MAC, or `None` if that is not a Dray MAC.
+    /// The sender's IP address, derived from the Ethernet frame's source MAC, or `None` if that MAC lacks
+    /// Dray's prefix.
     pub fn sender(&self) -> Option<Ipv4Addr> {
         self.frame.get(OFFLOAD_HEADER_BYTES + 6..)?.first_chunk().copied().map(Mac)?.ip()
     }
 
-    /// Size of the captured frame in bytes.
+    /// Size of the captured Ethernet frame in bytes.
     pub fn size(&self) -> usize {
         self.frame.len()
     }
 }
 
 impl MissListener {
-    /// Waits for the next endpoint miss. Cancel safe.
+    /// Waits for the next Ethernet frame sent to an address that has no forwarding entry. Cancel safe.
     pub async fn next(&self) -> Result<EndpointMiss, MissError> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -113,15 +117,16 @@ impl MissListener {
 }
 
 impl NodeNetwork {
-    /// Starts listening for endpoint misses. Requires a tokio runtime.
+    /// Starts listening for Ethernet frames sent to addresses that have no forwarding entry. Requires a tokio
+    /// runtime.
     pub fn listen_for_misses(&self) -> Result<MissListener, MissError> {
         let socket =
             self.namespace().run(|| PacketSocket::capture(self.miss_peer(), None, MISS_BUFFER_BYTES))??;
         Ok(MissListener { socket: socket.into_async()? })
     }
 
-    /// Completes an endpoint miss once its forwarding entry exists: replies to the ARP request, or sends the
-    /// packet through the tunnel.
+    /// Handles a captured frame once the forwarding entry for its destination exists: replies to the ARP
+    /// request, or sends the packet through the VXLAN tunnel.
     pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
         let sent = match ArpRequest::parse(&miss.frame) {
             Some(request) => self.sender().send(self.bridge(), &request.reply()),
@@ -130,8 +135,8 @@ impl NodeNetwork {
         sent.map_err(|cause| MissError::Send { address: miss.address, cause })
     }
 
-    /// Triggers endpoint lookups for the TCP peers of a process. A task that migrated here sends to them as
-    /// soon as it runs, and its packets should not wait for the lookup.
+    /// Triggers lookups of the nodes that host a process's TCP peers. A task that migrated here sends to its
+    /// peers as soon as it runs, and its packets should not wait for the lookup.
     pub fn prefetch_peers(&self, pid: i32) -> Result<(), MissError> {
         let list = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
         let lists = list("tcp").and_then(|tcp| Ok(tcp + &list("tcp6")?));

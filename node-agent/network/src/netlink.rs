@@ -1,7 +1,8 @@
-//! Route netlink: one connection per network namespace, and the requests that several facilities share.
+//! Route netlink (rtnetlink): one connection per network namespace, and the requests that several modules
+//! share.
 //!
-//! This module decodes links into plain values for the planners, and names the link and operation in every
-//! error. It makes no decisions.
+//! This module decodes network interfaces (links) into plain values for the functions that plan changes, and
+//! names the interface and operation in every error. It makes no decisions.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -28,7 +29,7 @@ pub struct Netlink {
 /// An error from a route netlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The kernel rejected the request or did not respond.
+    /// The kernel rejected the netlink request or did not respond.
     #[error("failed to {operation} {link}")]
     Request {
         /// The attempted operation as a verb phrase, such as `create`.
@@ -37,7 +38,7 @@ pub enum LinkError {
         #[source]
         cause: Error,
     },
-    #[error("link {link} not found")]
+    #[error("network interface {link} not found")]
     Missing { link: String },
     #[error("failed to open a netlink connection")]
     Connect(#[source] io::Error),
@@ -46,7 +47,7 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Makes an adapter for `map_err` that names the operation and the link.
+    /// Makes an adapter for `map_err` that names the operation and the network interface.
     pub(crate) fn of(operation: &'static str, link: &str) -> impl FnOnce(Error) -> Self {
         let link = link.to_owned();
         move |cause| Self::Request { operation, link, cause }
@@ -59,20 +60,20 @@ pub struct Link {
     /// Interface index, unique within the namespace.
     pub index: u32,
     pub name: String,
-    /// Index of the bridge that this link is a port of, if any.
+    /// Index of the bridge that this network interface is a port of, if any.
     pub controller: Option<u32>,
     /// MTU in bytes.
     pub mtu: u32,
     pub mac: Option<Mac>,
-    /// Whether the link is administratively up.
+    /// Whether the network interface is administratively up.
     pub up: bool,
     /// Free-form interface alias (`IFLA_IFALIAS`).
     pub alias: Option<String>,
-    /// VXLAN settings, if this is a VXLAN link.
+    /// VXLAN settings, if this is a VXLAN interface.
     pub tunnel: Option<VxlanSettings>,
 }
 
-/// The settings of a VXLAN link that cannot be changed after creation.
+/// The settings of a VXLAN interface that cannot be changed after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VxlanSettings {
     /// VXLAN network identifier.
@@ -81,7 +82,7 @@ pub struct VxlanSettings {
     pub port: u16,
     /// Underlay source address of the VXLAN packets.
     pub local: Option<Ipv4Addr>,
-    /// Whether the link learns FDB entries from received packets.
+    /// Whether the VXLAN interface learns FDB entries from received packets.
     pub learning: bool,
 }
 
@@ -106,7 +107,7 @@ impl Netlink {
         &self.handle
     }
 
-    /// Looks a link up by name.
+    /// Looks up a network interface by name.
     pub async fn find(&self, name: &str) -> Result<Option<Link>, LinkError> {
         let mut answers = self.handle.link().get().match_name(name).execute();
         match answers.try_next().await {
@@ -116,18 +117,18 @@ impl Netlink {
         }
     }
 
-    /// Looks up a link by name, and fails if it doesn't exist.
+    /// Looks up a network interface by name, and fails if it doesn't exist.
     pub async fn get(&self, name: &str) -> Result<Link, LinkError> {
         self.find(name).await?.ok_or_else(|| LinkError::Missing { link: name.to_owned() })
     }
 
-    /// All links of the namespace.
+    /// Lists all interfaces of the network namespace.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
         let answers = self.handle.link().get().execute();
         answers.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "all links"))
     }
 
-    /// The names of all bridges of the namespace.
+    /// The names of all bridges of the network namespace.
     pub(crate) async fn bridges(&self) -> Result<Vec<String>, LinkError> {
         let is_bridge = |message: &LinkMessage| {
             let mut infos = message.attributes.iter().filter_map(|attribute| match attribute {
@@ -142,12 +143,12 @@ impl Netlink {
         Ok(messages.into_iter().filter(is_bridge).map(|message| decode_link(message).name).collect())
     }
 
-    /// Creates a link. Fails if the name is already in use.
+    /// Creates a network interface. Fails if the name is already in use.
     pub async fn create(&self, name: &str, message: LinkMessage) -> Result<(), LinkError> {
         self.handle.link().add(message).execute().await.map_err(LinkError::of("create", name))
     }
 
-    /// Modifies a link. `operation` is the verb phrase for the error message.
+    /// Modifies a network interface. `operation` is the verb phrase for the error message.
     pub async fn change(
         &self,
         operation: &'static str,
@@ -157,7 +158,7 @@ impl Netlink {
         self.handle.link().change(message).execute().await.map_err(LinkError::of(operation, name))
     }
 
-    /// Deletes a link. Returns whether it existed.
+    /// Deletes a network interface. Returns whether it existed.
     pub async fn delete(&self, name: &str) -> Result<bool, LinkError> {
         let Some(link) = self.find(name).await? else { return Ok(false) };
         match self.handle.link().del(link.index).execute().await {
@@ -167,17 +168,17 @@ impl Netlink {
         }
     }
 
-    /// Brings a link up.
+    /// Brings a network interface up.
     pub async fn bring_up(&self, name: &str) -> Result<(), LinkError> {
         self.change("bring up", name, LinkUnspec::new_with_name(name).up().build()).await
     }
 
-    /// IPv4 addresses of a link, each with its prefix.
+    /// IPv4 addresses of a network interface, each with its prefix.
     pub async fn addresses(&self, link: &Link) -> Result<Vec<Ipv4Net>, LinkError> {
         Ok(self.address_messages(link).await?.iter().filter_map(decode_address).collect())
     }
 
-    /// Adds an address to a link. Succeeds if the link already has it.
+    /// Adds an IP address to a network interface. Succeeds if the interface already has it.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         let request = self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
         ignore_exists(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
@@ -190,7 +191,7 @@ impl Netlink {
         added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }
 
-    /// Lists the routes of the main table as pairs of destination and output link index.
+    /// Lists the routes of the main routing table as pairs of destination and output interface index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let answers = self.handle.route().get(all).execute();
@@ -217,7 +218,7 @@ impl Netlink {
         ignore_exists(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
     }
 
-    /// Removes an address from a link. Succeeds if the link doesn't have it.
+    /// Removes an IP address from a network interface. Succeeds if the interface doesn't have it.
     pub async fn drop_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         for message in self.address_messages(link).await? {
             if decode_address(&message) == Some(address) {
@@ -234,7 +235,7 @@ impl Netlink {
     }
 }
 
-/// Adds an address to the loopback link of a network namespace.
+/// Adds an IP address to the loopback interface of a network namespace.
 pub async fn add_loopback_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
     let inside = Netlink::open_in(namespace)?;
     let link = inside.get("lo").await?;
@@ -257,7 +258,7 @@ pub(crate) fn errno(error: &Error) -> Option<i32> {
     }
 }
 
-/// A message builder for changes of the link with this index.
+/// A netlink message builder for changes to the network interface with this index.
 pub(crate) fn by_index(index: u32) -> LinkMessageBuilder<LinkUnspec> {
     LinkUnspec::new_with_index(index)
 }
@@ -302,8 +303,8 @@ fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
     Some(tunnel)
 }
 
-/// Returns a route's destination and output link, or `None` for default routes and routes without an output
-/// link.
+/// Returns a route's destination and output interface, or `None` for default routes and routes without an
+/// output interface.
 fn decode_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
     let (mut to, mut link) = (None, None);
     for attribute in &message.attributes {

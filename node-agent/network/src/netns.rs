@@ -27,7 +27,7 @@ pub enum NetNsError {
         #[source]
         cause: io::Error,
     },
-    /// The namespace could not be created (requires `CAP_SYS_ADMIN`).
+    /// The network namespace could not be created (requires `CAP_SYS_ADMIN`).
     #[error("failed to create a network namespace")]
     Create(#[source] io::Error),
     #[error("failed to enter a network namespace")]
@@ -56,13 +56,13 @@ impl NetNs {
         })
     }
 
-    /// Duplicates the handle to the namespace.
+    /// Duplicates the handle to the network namespace.
     pub fn try_clone(&self) -> Result<Self, NetNsError> {
         let fd = self.fd.try_clone().map_err(NetNsError::Join)?;
         Ok(Self { fd })
     }
 
-    /// Runs `work` on a new thread inside the namespace and waits for the result.
+    /// Runs `work` on a new thread inside the network namespace and waits for the result.
     ///
     /// Needs `CAP_SYS_ADMIN` in the user namespace that owns the network namespace; root of the parent user
     /// namespace has it.

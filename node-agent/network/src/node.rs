@@ -38,7 +38,8 @@ pub struct NodeSpec {
     pub resolver: Ipv4Addr,
     /// The service IP range ([`crate::service`]).
     pub services: Ipv4Net,
-    /// The node's address on the network between the nodes. It must be assigned to one of the node's links.
+    /// The node's address on the network between the nodes. It must be assigned to one of the node's
+    /// interfaces.
     pub underlay: Ipv4Addr,
     /// VXLAN network identifier of the cluster.
     pub vni: u32,
@@ -59,16 +60,18 @@ pub struct NodeNetwork {
     /// The current overlay MTU in bytes, which every node in the cluster supports.
     pub(crate) mtu: AtomicU32,
     links: NodeLinks,
-    /// Packet socket for sending frames. Kept open because opening and closing one takes longer than a send.
+    /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes longer than
+    /// a send.
     sender: PacketSocket,
-    /// Cancellation flags of the active relays, by task address. A flag is set when its task migrates back.
+    /// Cancellation flags for the forwarding of packets to tasks that just migrated away, by task address. A
+    /// flag is set when its task migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, Arc<AtomicBool>>>,
-    /// In-memory copy of the tunnel's FDB: the node of each remote address. Locked while the kernel's tables
-    /// are updated.
+    /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while the
+    /// kernel's FDB and neighbor tables are updated.
     pub(crate) remote_endpoints: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
 }
 
-/// Indexes of a node's own links.
+/// Interface indexes of the bridges, VXLAN tunnel and veths that Dray creates once per node.
 #[derive(Clone, Copy, Debug)]
 struct NodeLinks {
     bridge: u32,
@@ -82,7 +85,7 @@ struct NodeLinks {
 /// An error while setting up a node's network.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeNetworkError {
-    #[error("underlay address {0} is not assigned to any link on this machine")]
+    #[error("underlay address {0} is not assigned to any network interface on this machine")]
     NoUnderlay(Ipv4Addr),
     /// The underlay MTU is too small to carry encapsulated container packets.
     #[error("MTU {mtu} of {link} is too small for VXLAN")]
@@ -96,20 +99,21 @@ pub enum NodeNetworkError {
         range: Ipv4Net,
         /// Destination of the conflicting route.
         route: Ipv4Net,
-        /// Output link of the conflicting route.
+        /// Output interface of the conflicting route.
         link: String,
     },
-    /// The packet socket for sending frames could not be opened (requires `CAP_NET_RAW`).
+    /// The packet socket for sending Ethernet frames could not be opened (requires `CAP_NET_RAW`).
     #[error("failed to open a packet socket")]
     Sender(#[source] io::Error),
-    /// A link could not be created or configured.
+    /// A network interface could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
 
 impl NodeNetwork {
-    /// Sets up the node's bridges, tunnel and capture ports in the calling thread's network namespace. Links
-    /// that are already correct are left untouched, so containers don't notice an agent restart.
+    /// Sets up the node's bridges, VXLAN tunnel and packet capture ports in the calling thread's network
+    /// namespace. Interfaces that are already correct are left untouched, so containers don't notice an agent
+    /// restart.
     pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let namespace = NetNs::current().map_err(LinkError::from)?;
         Self::ensure_in(namespace, spec).await
@@ -138,7 +142,7 @@ impl NodeNetwork {
         Ok(network)
     }
 
-    /// Deletes all of Dray's links in the namespace, including those of instances.
+    /// Deletes all of Dray's interfaces in the node's network namespace, including the tasks' veth pairs.
     pub async fn remove(&self) -> Result<(), LinkError> {
         for link in self.netlink.list().await? {
             if is_ours(&link.name) {
@@ -182,23 +186,24 @@ impl NodeNetwork {
         self.links.tunnel
     }
 
-    /// Index of the bridge port that receives frames addressed to frozen instances.
+    /// Interface index of the bridge port that receives Ethernet frames addressed to frozen tasks.
     pub(crate) fn buffer_port(&self) -> u32 {
         self.links.buffer_port
     }
 
-    /// Index of the link on which frames for frozen instances are captured.
+    /// Index of the veth interface on which Ethernet frames for frozen tasks are captured for buffering.
     pub(crate) fn buffer_peer(&self) -> u32 {
         self.links.buffer_peer
     }
 
-    /// Index of the link on which frames without a forwarding entry are captured.
+    /// Index of the veth interface on which Ethernet frames without a forwarding entry are captured.
     pub(crate) fn miss_peer(&self) -> u32 {
         self.links.miss_peer
     }
 }
 
-/// Sets the sysctls of the node's namespace. None is essential, so those that the kernel lacks are skipped.
+/// Sets the sysctls of the node's network namespace. None is essential, so those that the kernel lacks are
+/// skipped.
 fn apply_node_sysctls(has_other_bridges: bool) {
     enable_per_netns_tcp_hash();
     // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements from them.
@@ -220,7 +225,7 @@ pub(crate) fn set_sysctl(name: &str, value: &str) {
 /// Gives each new network namespace its own TCP connection hash table, unless the sysctl is already set
 /// (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The global table grows with the
 /// machine's memory, and listing one namespace's connections scans all of it. With 24 GiB that takes 2 to 3
-/// ms, and it happens four times during a freeze.
+/// ms, and a migration does it four times while the task is frozen.
 fn enable_per_netns_tcp_hash() {
     let setting = "/proc/sys/net/ipv4/tcp_child_ehash_entries";
     if fs::read_to_string(setting).is_ok_and(|entries| entries.trim() == "0") {
@@ -234,7 +239,7 @@ fn is_ours(name: &str) -> bool {
     fixed.contains(&name) || name.starts_with(HOST_END_PREFIX) && name.len() == 15
 }
 
-/// Fails if an existing route lies within one of the cluster's ranges. Wider routes are fine, because the
+/// Fails if an existing route lies within one of the cluster's IP ranges. Wider routes are fine, because the
 /// cluster's more specific routes take precedence.
 async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeNetworkError> {
     for (route, link) in netlink.routes().await? {
@@ -262,7 +267,7 @@ async fn max_overlay_mtu(
     Ok(underlay_mtu(netlink, underlay).await? - added)
 }
 
-/// Returns the MTU of the link that has the underlay address.
+/// Returns the MTU of the network interface that has the node's underlay address.
 pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeNetworkError> {
     for link in netlink.list().await? {
         let addresses = netlink.addresses(&link).await?;
@@ -324,20 +329,21 @@ async fn ensure_capture_port(
     Ok((port, tail))
 }
 
-/// Name of the WireGuard link.
+/// Name of the WireGuard interface.
 pub(crate) const WIREGUARD_LINK: &str = "dray-wg";
 
 /// Bytes that WireGuard adds to a packet, as assumed by its own default MTU.
 pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
 
-/// The bridge port that receives frames without a forwarding entry.
+/// The bridge port that receives Ethernet frames whose destination has no forwarding entry.
 pub const MISS_PORT: &str = "dray-ask";
 
-/// The veth peer of [`MISS_PORT`], where those frames are captured.
+/// The veth peer of [`MISS_PORT`], on which the agent captures Ethernet frames whose destination has no
+/// forwarding entry.
 pub const MISS_PEER: &str = "dray-asked";
 
-/// The bridge port that receives frames addressed to frozen instances.
+/// The bridge port that receives Ethernet frames addressed to frozen tasks, so that they can be buffered.
 pub const BUFFER_PORT: &str = "dray-hold";
 
-/// The veth peer of [`BUFFER_PORT`], where those frames are captured.
+/// The veth peer of [`BUFFER_PORT`], on which the agent captures Ethernet frames addressed to frozen tasks.
 pub const BUFFER_PEER: &str = "dray-held";

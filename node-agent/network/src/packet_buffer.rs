@@ -1,4 +1,5 @@
-//! Buffers the packets of a frozen instance and delivers them when it resumes, on this node or another.
+//! Buffers the packets of a task that is frozen for a migration, and delivers them when it resumes, on this
+//! node or another.
 //!
 //! Dropping the packets would cost more time than the freeze itself. *Incoming:* the peer's TCP would back
 //! off and retransmit long after the instance resumes. So the task's MAC is pointed at the buffer port, and
@@ -33,70 +34,72 @@ use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::sys::PacketSocket;
 
-/// Socket buffer size per instance. The kernel doubles it for its own bookkeeping.
+/// Size of the socket buffer that holds one frozen task's packets. The kernel doubles it for its own
+/// bookkeeping.
 const BUFFER_BYTES: i32 = 4 << 20;
 
-/// How often an idle relay checks whether it was canceled.
+/// How often the thread that forwards packets to a migrated task's new node checks, while idle, whether it
+/// was canceled.
 const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A packet buffer for frames sent to a task.
+/// A buffer for the Ethernet frames sent to a task while it is frozen.
 #[derive(Debug)]
 pub struct IncomingBuffer {
     buffer: PacketBuffer,
     address: Ipv4Addr,
 }
 
-/// A packet buffer for frames sent by an instance.
+/// A buffer for the Ethernet frames that a task sends while its network traffic is blocked.
 #[derive(Debug)]
 pub struct OutgoingBuffer {
     buffer: PacketBuffer,
-    /// Link index of the host end of the instance's veth pair.
+    /// Interface index of the host end of the task's veth pair.
     link: u32,
 }
 
 impl IncomingBuffer {
-    /// The IP address of the task whose frames are buffered.
+    /// The IP address of the task whose incoming packets are buffered.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 }
 
-/// A packet socket that buffers frames, with the name of their task or instance for error messages.
+/// A packet socket that buffers Ethernet frames, with the name of their task for error messages.
 #[derive(Debug)]
 struct PacketBuffer {
     socket: PacketSocket,
     owner: String,
 }
 
-/// Frame counts from releasing a packet buffer.
+/// The numbers of Ethernet frames delivered and lost when a task's buffered packets were sent on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReleaseStats {
-    /// Number of frames delivered.
+    /// Number of buffered Ethernet frames delivered.
     pub frames: u32,
-    /// Number of frames that overflowed the buffer or could not be sent. Their senders have to retransmit
-    /// them.
+    /// Number of Ethernet frames that overflowed the buffer or could not be sent. Their senders have to
+    /// retransmit them.
     pub lost: u32,
 }
 
-/// An error while buffering or releasing frames.
+/// An error while buffering or delivering a frozen task's packets.
 #[derive(Debug, thiserror::Error)]
 pub enum PacketBufferError {
     /// The packet socket could not be opened.
     #[error("failed to open a packet buffer for {owner}")]
     Open {
-        /// The task's IP address, or the instance id.
+        /// The task whose packets were to be buffered, by IP address or instance ID.
         owner: String,
         #[source]
         cause: io::Error,
     },
     #[error("failed to read the packet buffer of {owner}")]
     Read {
-        /// The task's IP address, or the instance id.
+        /// The task whose packets are buffered, by IP address or instance ID.
         owner: String,
         #[source]
         cause: io::Error,
     },
-    /// A link lookup or a forwarding update failed.
+    /// Looking up a network interface or updating a forwarding entry failed.
     #[error(transparent)]
     Link(#[from] LinkError),
     /// The node's network namespace could not be entered.
@@ -105,20 +108,20 @@ pub enum PacketBufferError {
 }
 
 impl NodeNetwork {
-    /// Opens a buffer for a task's incoming frames without redirecting any traffic yet. Call this before the
-    /// freeze.
+    /// Opens a buffer for a task's incoming packets without redirecting any traffic yet. Call this before the
+    /// task is frozen.
     pub fn prepare_incoming(&self, address: Ipv4Addr) -> Result<IncomingBuffer, PacketBufferError> {
         let buffer = self.open_buffer(self.buffer_peer(), Some(Mac::of(address)), address.to_string())?;
         Ok(IncomingBuffer { buffer, address })
     }
 
-    /// Redirects all frames on this node that are addressed to the task into its buffer.
+    /// Redirects all Ethernet frames on this node that are addressed to a task into its packet buffer.
     pub async fn start_buffering_incoming(&self, incoming: &IncomingBuffer) -> Result<(), PacketBufferError> {
         self.cancel_relay(incoming.address).await;
         Ok(self.steer(Mac::of(incoming.address), self.buffer_port(), BUFFER_PORT).await?)
     }
 
-    /// Delivers the buffered frames to an instance on this node. Unblock the instance first.
+    /// Delivers the buffered packets to a task instance on this node. Unblock its network traffic first.
     pub async fn release_to_instance(
         &self,
         incoming: IncomingBuffer,
@@ -128,10 +131,10 @@ impl NodeNetwork {
         incoming.buffer.release(link.index)
     }
 
-    /// Relays the buffered frames, and those that arrive within `how_long`, to the task's new node. Other
-    /// nodes learn of the migration slightly later, and what they send here meanwhile would be lost.
-    /// Afterwards the kernel forwards the frames to wherever the task is by then. The relay stops immediately
-    /// if the task migrates back.
+    /// Forwards a migrated task's buffered packets, and those that arrive within `duration`, to its new node.
+    /// Other nodes learn of the migration slightly later, and what they send here meanwhile would be lost.
+    /// Afterwards the kernel forwards the packets to wherever the task is by then. Stops immediately if the
+    /// task migrates back.
     pub async fn relay_to_node(
         &self,
         incoming: IncomingBuffer,
@@ -163,14 +166,15 @@ impl NodeNetwork {
         buffer.finish(released)
     }
 
-    /// Cancels the relay for a task that is migrating back to this node, so that its frames stay here.
+    /// Stops forwarding a task's packets to the node it had migrated to, because it is migrating back to this
+    /// node.
     pub(crate) async fn cancel_relay(&self, address: Ipv4Addr) {
         if let Some(ended) = self.relays.lock().await.remove(&address) {
             ended.store(true, Ordering::Release);
         }
     }
 
-    /// Sends the buffered frames of a task that isn't on this node into the tunnel, and resumes normal
+    /// Sends the buffered packets of a task that isn't on this node into the VXLAN tunnel, and resumes normal
     /// forwarding for it.
     pub async fn release_to_tunnel(
         &self,
@@ -180,14 +184,14 @@ impl NodeNetwork {
         incoming.buffer.release(self.tunnel())
     }
 
-    /// Starts buffering the frames that a blocked instance sends.
+    /// Starts buffering the packets that a task instance sends while its network traffic is blocked.
     pub async fn buffer_outgoing(&self, instance: &str) -> Result<OutgoingBuffer, PacketBufferError> {
         let link = self.netlink().get(&host_end_name(instance)).await?;
         let buffer = self.open_buffer(link.index, None, instance.to_owned())?;
         Ok(OutgoingBuffer { buffer, link: link.index })
     }
 
-    /// Sends an instance's buffered outgoing frames. Unblock the instance first, so that replies can reach
+    /// Sends a task's buffered outgoing packets. Unblock its network traffic first, so that replies can reach
     /// it.
     pub fn release_outgoing(&self, outgoing: OutgoingBuffer) -> Result<ReleaseStats, PacketBufferError> {
         let OutgoingBuffer { buffer, link } = outgoing;
@@ -213,8 +217,8 @@ impl NodeNetwork {
 }
 
 impl PacketBuffer {
-    /// Sends all buffered frames out of a link, oldest first. Stops buffering beforehand, because a fast
-    /// sender could otherwise keep the buffer from ever draining.
+    /// Sends all buffered Ethernet frames out of a network interface, oldest first. Stops buffering
+    /// beforehand, because a fast sender could otherwise keep the buffer from ever draining.
     fn release(self, link: u32) -> Result<ReleaseStats, PacketBufferError> {
         self.release_more(link, ReleaseStats::default())
     }
@@ -223,7 +227,7 @@ impl PacketBuffer {
         self.release_with(released, |socket, frame| socket.send(link, frame))
     }
 
-    /// Stops buffering and passes every buffered frame to `send`.
+    /// Stops buffering and passes every buffered Ethernet frame to `send`.
     fn release_with(
         self,
         mut released: ReleaseStats,
@@ -234,7 +238,7 @@ impl PacketBuffer {
         self.finish(released)
     }
 
-    /// Passes the oldest buffered frame to `send`. Returns `false` if the buffer was empty.
+    /// Passes the oldest buffered Ethernet frame to `send`. Returns `false` if the buffer was empty.
     fn send_next(
         &self,
         send: impl Fn(&PacketSocket, &[u8]) -> io::Result<()>,
@@ -250,7 +254,8 @@ impl PacketBuffer {
         Ok(true)
     }
 
-    /// Forwards arriving frames to `link` until the deadline passes or the relay is canceled.
+    /// Forwards arriving Ethernet frames to the network interface `link` until the deadline passes or
+    /// `canceled` is set.
     fn relay(
         self,
         link: u32,
@@ -268,7 +273,7 @@ impl PacketBuffer {
         Ok((self, released))
     }
 
-    /// Waits until a frame arrives or the timeout expires.
+    /// Waits until an Ethernet frame arrives or the timeout expires.
     fn wait(&self, most: Duration) -> Result<(), PacketBufferError> {
         let mut waiting = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
         let most = PollTimeout::try_from(most).unwrap_or(PollTimeout::MAX);

@@ -32,13 +32,13 @@ const BACKENDS_MAX: u32 = 1 << 20;
 /// socket loses only that translation.
 const REVERSE_NAT_MAX: u32 = 1 << 16;
 
-/// Number of client hash buckets per task for a service with session affinity.
+/// Number of client hash buckets per backend task for a service IP with session affinity.
 const BUCKETS_PER_TASK: usize = 16;
 
 /// The backends of a service IP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
-    /// The ready tasks. If there are none, connections are refused.
+    /// The ready tasks behind the service IP. If there are none, connections are refused.
     pub tasks: Vec<Ipv4Addr>,
     /// Session affinity: whether a client always gets the same task while that task is ready.
     pub sticky: bool,
@@ -60,7 +60,7 @@ pub struct ServiceTable {
     installed: BTreeMap<Ipv4Addr, InstalledService>,
 }
 
-/// The maps that the BPF programs use.
+/// The BPF maps with which the BPF programs translate service IPs to task addresses.
 #[derive(Debug)]
 struct Maps {
     /// Maps a service IP to its backend count, generation and session affinity flag.
@@ -128,8 +128,8 @@ impl ServiceTable {
         Ok(())
     }
 
-    /// Writes the new backends before the service entry that refers to them, so that a lookup always finds a
-    /// backend.
+    /// Installs a service IP in the BPF maps. Writes its backends before the service entry that refers to
+    /// them, so that a lookup always finds a backend.
     fn put(&mut self, address: Ipv4Addr, service: &Service) -> io::Result<()> {
         let places = backend_table(service);
         let count = u32::try_from(places.len()).map_err(io::Error::other)?;
@@ -178,7 +178,7 @@ pub(crate) fn backend_table(service: &Service) -> Vec<Ipv4Addr> {
     (0..groups).filter_map(of_group).collect()
 }
 
-/// Hashes a bucket and a task identically on all nodes (the MurmurHash3 finalizer).
+/// Hashes a session affinity bucket and a backend task identically on all nodes (the MurmurHash3 finalizer).
 fn mix(group: u64, task: Ipv4Addr) -> u64 {
     let mut number = group << 32 | u64::from(u32::from(task));
     for factor in [0xff51_afd7_ed55_8ccd_u64, 0xc4ce_b9fe_1a85_ec53] {

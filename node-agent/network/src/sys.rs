@@ -1,4 +1,5 @@
-//! Packet sockets (packet(7)) for sending raw frames on a link and buffering received ones.
+//! Packet sockets (packet(7)) for sending raw Ethernet frames on a network interface and buffering received
+//! ones.
 //!
 //! Every frame is preceded by a `virtio_net_hdr`, in both directions. Frames between containers are often
 //! large segments whose checksums are not filled in yet, and that header records this. Without it, the
@@ -17,10 +18,10 @@ use tokio::io::unix::AsyncFd;
 
 use crate::address::Mac;
 
-/// Bytes of the `virtio_net_hdr` before each frame.
+/// Size in bytes of the `virtio_net_hdr` that precedes each Ethernet frame on a packet socket.
 pub(crate) const OFFLOAD_HEADER_BYTES: usize = 10;
 
-/// Maximum frame size: a 64 KiB segment plus its headers.
+/// Maximum Ethernet frame size on a packet socket: a 64 KiB segment plus its headers.
 const LARGEST_FRAME_BYTES: usize = OFFLOAD_HEADER_BYTES + 128 + 65_536;
 
 /// Socket filter return value that accepts the whole frame (the value is the number of bytes to keep).
@@ -84,7 +85,8 @@ impl PacketSocket {
         Ok(unsafe { AsyncFd::register_with_interest(self, Interest::READABLE) }?)
     }
 
-    /// Returns the next queued frame with its offload header, or `None` if the queue is empty.
+    /// Returns the next queued Ethernet frame with its offload header (`virtio_net_hdr`), or `None` if the
+    /// queue is empty.
     pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut frame = vec![0_u8; LARGEST_FRAME_BYTES];
         // SAFETY: `frame` is exclusively borrowed and initialized, and the length passed is its size.
@@ -101,7 +103,8 @@ impl PacketSocket {
         }
     }
 
-    /// Sends a frame, with its offload header in front, out of the link with this index.
+    /// Sends an Ethernet frame, with its offload header (`virtio_net_hdr`) in front, out of the network
+    /// interface with this index.
     pub(crate) fn send(&self, link: u32, frame: &[u8]) -> io::Result<()> {
         let address = link_address(link)?;
         // SAFETY: `frame` and `address` outlive the call, and the lengths passed are their sizes.
@@ -118,7 +121,8 @@ impl PacketSocket {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Returns the number of frames dropped since the last call because the buffer was full.
+    /// Returns the number of Ethernet frames dropped since the last call because the socket's buffer was
+    /// full.
     pub(crate) fn dropped(&self) -> io::Result<u32> {
         let mut stats = MaybeUninit::<libc::tpacket_stats>::zeroed();
         let mut length = length_of(&stats);
@@ -136,12 +140,13 @@ impl PacketSocket {
         Ok(unsafe { stats.assume_init() }.tp_drops)
     }
 
-    /// Stops queueing new frames. Frames that are already queued can still be read.
+    /// Stops queueing new Ethernet frames on the socket. Frames that are already queued can still be read.
     pub(crate) fn stop_receiving(&self) -> io::Result<()> {
         self.attach(&mut [instruction(libc::BPF_RET | libc::BPF_K, 0, 0)])
     }
 
-    /// Accepts only frames to `mac`: compares the first four and the next two bytes.
+    /// Attaches a socket filter that accepts only Ethernet frames addressed to `mac`. It compares the first
+    /// four and the next two bytes.
     fn filter(&self, mac: Mac) -> io::Result<()> {
         let [a, b, c, d, e, f] = mac.0;
         let load = |size, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, 0, offset);

@@ -1,4 +1,5 @@
-//! The veth pair that connects an instance: its host end on the node, `eth0` in the container's namespace.
+//! The veth pair that connects a task instance to the network: its host end on the node, `eth0` in the
+//! container's namespace.
 //!
 //! A host end is named after its instance, has the instance id as its alias, and is created *blocked*:
 //! nothing reaches a new namespace until [`crate::ingress_block`] unblocks it. The container's network namespace is
@@ -16,13 +17,13 @@ use crate::netlink::{Link, LinkError, Netlink, by_index};
 use crate::netns::NetNs;
 use crate::node::{NodeNetwork, set_sysctl};
 
-/// Name of the link inside the container.
+/// Name of the network interface inside the container.
 pub const CONTAINER_END: &str = "eth0";
 
-/// The desired state of an instance's veth pair.
+/// The desired state of a task's veth pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VethSpec<'a> {
-    /// The instance's id, `<task>@<epoch>`.
+    /// The ID of the task instance that owns the veth pair: `<task>@<fencing epoch>`, such as `redis-0@3`.
     pub instance: &'a str,
     /// The task's IP address. It gets the prefix length of the cluster's range.
     pub address: Ipv4Addr,
@@ -32,33 +33,34 @@ pub struct VethSpec<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostEnd {
     pub link: String,
-    /// The owning instance, or `None` if the agent died between creating the link and setting its alias.
+    /// The task instance that owns the veth pair, or `None` if the agent died between creating the interface
+    /// and recording the owner in its alias.
     pub instance: Option<String>,
     pub ingress_block: IngressBlock,
 }
 
-/// An error while setting up an instance's veth pair.
+/// An error while setting up a task's veth pair.
 #[derive(Debug, thiserror::Error)]
 pub enum VethError {
-    /// The link name derived from the instance id is in use by another instance.
+    /// The veth interface name derived from the task instance's ID is in use by another instance.
     #[error("link {link} belongs to instance {owner}, not to {instance}")]
     NameConflict { link: String, owner: String, instance: String },
-    /// A link could not be created or configured.
+    /// A network interface could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
 
-/// One change to an instance's veth pair.
+/// One change to a task's veth pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PairStep {
-    /// Delete a host end whose other end is not in the instance's namespace.
+    /// Delete a veth pair whose container end is not in the task's network namespace.
     Delete,
     Create,
-    /// Set the host end's alias to the instance id.
+    /// Set the interface alias of the veth's host end to the task instance's ID.
     SetAlias,
 }
 
-/// Lists the changes that bring an instance's veth pair to its desired state. Pure.
+/// Lists the changes that bring a task's veth pair to its desired state, without applying them.
 fn plan_pair(
     spec: &VethSpec<'_>,
     host: Option<&Link>,
@@ -79,7 +81,8 @@ fn plan_pair(
 
 impl NodeNetwork {
     /// Connects the network namespace `container` to the node, sets its address, MAC and default route, and
-    /// brings its links up. A new veth pair starts blocked; an existing one keeps its block state.
+    /// brings its interfaces up. A new veth pair starts with its traffic blocked; an existing one stays
+    /// blocked or unblocked.
     pub async fn ensure_veth(&self, spec: &VethSpec<'_>, container: &NetNs) -> Result<(), VethError> {
         let name = host_end_name(spec.instance);
         container.run(apply_container_sysctls).map_err(LinkError::from)?;
@@ -92,12 +95,13 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Deletes an instance's veth pair. Returns whether it existed.
+    /// Deletes a task instance's veth pair. Returns whether it existed.
     pub async fn delete_veth(&self, instance: &str) -> Result<bool, LinkError> {
         self.netlink().delete(&host_end_name(instance)).await
     }
 
-    /// Deletes a veth pair by its host end, even if it has no instance. Returns whether it existed.
+    /// Deletes a veth pair by its host end, even if no task is recorded as its owner. Returns whether it
+    /// existed.
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
         self.netlink().delete(&end.link).await
     }
@@ -133,8 +137,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Creates both ends in one netlink request, the container end in its namespace and the host end on
-    /// `dray-void`, so that neither is ever attached elsewhere.
+    /// Creates both ends of a veth pair in one netlink request, the container end in its namespace and the
+    /// host end on the always-down bridge `dray-void`, so that neither is ever attached elsewhere.
     async fn create_pair(&self, spec: &VethSpec<'_>, container: &NetNs, name: &str) -> Result<(), LinkError> {
         let inner = LinkUnspec::new_with_name(CONTAINER_END)
             .address(Mac::of(spec.address).0.to_vec())

@@ -1,4 +1,4 @@
-//! The VXLAN device `dray-vx`, which carries frames between nodes. Learning is disabled;
+//! The VXLAN device `dray-vx`, which carries Ethernet frames between nodes. MAC learning is disabled;
 //! [`crate::forwarding`] programs its FDB.
 
 use std::net::Ipv4Addr;
@@ -8,7 +8,7 @@ use rtnetlink::LinkVxlan;
 use crate::bridge::{self, PortRole};
 use crate::netlink::{Link, LinkError, Netlink, VxlanSettings, by_index};
 
-/// Name of the tunnel device.
+/// Name of the VXLAN device.
 pub const TUNNEL: &str = "dray-vx";
 
 /// Bytes that VXLAN over IPv4 adds to a packet: Ethernet 14, IP 20, UDP 8, VXLAN 8.
@@ -17,9 +17,9 @@ pub const OVERHEAD_BYTES: u32 = 50;
 /// The desired state of the VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TunnelSpec {
-    /// Network identifier, the same on all nodes of a cluster.
+    /// VXLAN network identifier, the same on all nodes of a cluster.
     pub vni: u32,
-    /// UDP port, the same on all nodes of a cluster.
+    /// VXLAN's UDP port, the same on all nodes of a cluster.
     pub port: u16,
     /// This node's address on the network between the nodes.
     pub local: Ipv4Addr,
@@ -27,19 +27,20 @@ pub struct TunnelSpec {
     pub mtu: u32,
 }
 
-/// One change to the tunnel.
+/// One configuration change to the VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TunnelStep {
-    /// Delete the device because its immutable settings differ.
+    /// Delete the VXLAN device, because settings that can't be changed after creation differ from the desired
+    /// ones.
     Delete,
     Create,
     SetMtu,
-    /// Attach the device to the bridge.
+    /// Attach the VXLAN device to the node's container bridge.
     Attach,
     Up,
 }
 
-/// Lists the changes that bring the VXLAN device to its desired state. Pure.
+/// Lists the changes that bring the VXLAN device to its desired state, without applying them.
 pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<TunnelStep> {
     let settings = VxlanSettings { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
     let fresh = [TunnelStep::Create, TunnelStep::SetMtu, TunnelStep::Attach, TunnelStep::Up];

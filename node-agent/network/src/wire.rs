@@ -10,10 +10,10 @@ use crate::bridge::attach;
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::NetNs;
 
-/// Name of the bridge in the switch's namespace.
+/// Name of the Linux bridge that serves as the virtual switch between simulated machines.
 pub const SWITCH: &str = "wire";
 
-/// Name of the veth end inside a machine's namespace.
+/// Name of the veth end inside a simulated machine's network namespace.
 pub const MACHINE_END: &str = "eth0";
 
 /// A bridge in its own network namespace that connects simulated machines.
@@ -24,7 +24,7 @@ pub struct VirtualSwitch {
 }
 
 impl VirtualSwitch {
-    /// Creates the switch in `namespace`, unless it already exists.
+    /// Creates the virtual switch (a Linux bridge) in `namespace`, unless it already exists.
     pub async fn ensure(namespace: &NetNs) -> Result<Self, LinkError> {
         let netlink = Netlink::open_in(namespace)?;
         if netlink.find(SWITCH).await?.is_none() {
@@ -34,13 +34,14 @@ impl VirtualSwitch {
         Ok(Self { netlink, switch })
     }
 
-    /// Assigns an address to the switch itself, so that machines can use its namespace as a gateway.
+    /// Assigns an IP address to the virtual switch itself, so that simulated machines can use its network
+    /// namespace as a gateway.
     pub async fn ensure_address(&self, address: Ipv4Net) -> Result<(), LinkError> {
         self.netlink.add_address(&self.netlink.get(SWITCH).await?, address).await
     }
 
-    /// Connects a machine to the switch port named `port` and assigns `address` to the machine's end. An
-    /// existing veth pair is kept.
+    /// Connects a simulated machine to the virtual switch's port named `port` with a veth pair, and assigns
+    /// `address` to the machine's end. An existing veth pair is kept.
     pub async fn ensure_cable(&self, port: &str, machine: &NetNs, address: Ipv4Net) -> Result<(), LinkError> {
         let inside = Netlink::open_in(machine)?;
         if inside.find(MACHINE_END).await?.is_none() {
@@ -53,26 +54,26 @@ impl VirtualSwitch {
         inside.bring_up(MACHINE_END).await
     }
 
-    /// Partitions a machine from the network as a broken switch would: its link stays up, but its packets are
-    /// dropped.
+    /// Partitions a simulated machine from the network as a broken switch would: its interface stays up, but
+    /// its packets are dropped.
     pub async fn cut(&self, port: &str) -> Result<(), LinkError> {
         let link = self.netlink.get(port).await?;
         self.netlink.change("disconnect", port, by_index(link.index).nocontroller().build()).await
     }
 
-    /// Reconnects a machine after [`Self::cut`].
+    /// Reconnects a simulated machine to the virtual switch after a network partition by [`Self::cut`].
     pub async fn join(&self, port: &str) -> Result<(), LinkError> {
         attach(&self.netlink, &self.netlink.get(port).await?, self.switch).await
     }
 
-    /// Whether a machine's port exists and is attached to the switch.
+    /// Whether a simulated machine's veth exists and is attached to the virtual switch.
     pub async fn is_connected(&self, port: &str) -> Result<bool, LinkError> {
         let link = self.netlink.find(port).await?;
         Ok(link.is_some_and(|link| link.controller == Some(self.switch)))
     }
 
-    /// Creates the veth pair for a machine. Deletes the port first, because it can briefly outlive a deleted
-    /// namespace.
+    /// Creates the veth pair for a simulated machine. First deletes any old interface named `port`, because a
+    /// veth can briefly outlive the deleted network namespace of its peer.
     async fn replace_cable(&self, port: &str, machine: &NetNs) -> Result<(), LinkError> {
         self.netlink.delete(port).await?;
         let inner = LinkUnspec::new_with_name(MACHINE_END).setns_by_fd(machine.raw()).build();

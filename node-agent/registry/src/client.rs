@@ -1,4 +1,4 @@
-//! The HTTP client for one registry: URLs, authentication and retries.
+//! The HTTP client for one container image registry: URLs, authentication and retries.
 
 use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,10 +14,10 @@ use crate::{redirect, retry, tls};
 pub(crate) const DOCKER_HUB: &str = "docker.io";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connection settings for a registry.
+/// Connection settings for a container image registry.
 #[derive(Clone, Default)]
 pub struct RegistrySettings {
-    /// `host` or `host:port`.
+    /// The registry's address: `host` or `host:port`.
     pub host: String,
     /// Credentials, sent only if the registry requests authentication.
     pub login: Option<Login>,
@@ -37,20 +37,20 @@ pub struct RegistryClient {
     settings: RegistrySettings,
     http: reqwest::Client,
     base: Url,
-    /// The scope requested for bearer tokens.
+    /// The scope requested for the registry's bearer tokens, such as `repository:library/redis:pull`.
     scope: String,
     auth: Mutex<RequestAuth>,
     notify: RetryNotifier,
 }
 
-/// A client for one repository in a registry.
+/// A client for one repository in a container image registry.
 pub struct Repository {
     pub(crate) registry: RegistryClient,
     name: String,
 }
 
 impl RegistryClient {
-    /// Validates the settings and creates a client. Doesn't connect until the first request.
+    /// Validates the settings and creates a registry client. Doesn't connect until the first request.
     pub fn new(settings: RegistrySettings, notify: RetryNotifier) -> Result<RegistryClient, RegistryError> {
         let scheme = if settings.plain_http { "http" } else { "https" };
         let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
@@ -93,7 +93,7 @@ impl RegistryClient {
         }
     }
 
-    /// Returns a client with pull and push access to a repository.
+    /// Returns a client with pull and push access to a container image repository.
     pub fn for_push(self, name: &str) -> Repository {
         Repository {
             registry: RegistryClient { scope: format!("repository:{name}:pull,push"), ..self },
@@ -112,12 +112,12 @@ impl RegistryClient {
         &self.settings.host
     }
 
-    /// Resolves `path`, which may be relative to `/v2/`, absolute, or a full URL.
+    /// Builds a registry URL from `path`, which may be relative to `/v2/`, absolute, or a full URL.
     pub(crate) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         self.base.join(path).map_err(|error| RegistryError::Malformed(error.to_string()))
     }
 
-    /// Fetches a small document, with retries.
+    /// Fetches a small document from the registry, with retries.
     pub(crate) async fn read(&self, url: Url) -> Result<Vec<u8>, RegistryError> {
         self.with_retries(|| async { body(self.send(Method::GET, &url, |request| request).await?).await })
             .await
@@ -137,7 +137,8 @@ impl RegistryClient {
         }
     }
 
-    /// Counts a failure and sleeps until the next attempt. Returns the error if it should not be retried.
+    /// Counts a failed registry request and sleeps until the next attempt. Returns the error if it should not
+    /// be retried.
     pub(crate) async fn back_off(
         &self,
         error: RegistryError,

@@ -1,4 +1,5 @@
-//! Registry errors, which quote the registry's own message where there is one.
+//! Errors of requests to a container image registry, which quote the registry's own message where there is
+//! one.
 
 use std::error::Error;
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub enum RegistryError {
     Settings(String),
     #[error("failed to connect to the registry: {0}")]
     Unreachable(String),
-    /// The connection was interrupted or timed out.
+    /// The connection to the registry was interrupted or timed out.
     #[error("the connection to the registry was interrupted: {0}")]
     Interrupted(String),
     /// The registry's TLS certificate failed verification.
@@ -44,19 +45,19 @@ pub enum RegistryError {
     /// The registry rejected the request with any other HTTP status.
     #[error("the registry returned {0}")]
     Refused(String),
-    /// The response violates the OCI distribution specification.
+    /// The registry's response violates the OCI distribution specification.
     #[error("invalid response from the registry: {0}")]
     Malformed(String),
     /// A manifest or blob doesn't match its expected digest.
     #[error("digest mismatch: the registry sent {actual}, expected {expected}")]
     Mismatch { expected: Digest, actual: Digest },
-    /// The image has no signature from a trusted key. Holds the number of other signatures found.
+    /// The container image has no signature from a trusted key. Holds the number of other signatures found.
     #[error("the image isn't signed by a trusted key (other signatures: {0})")]
     Unsigned(usize),
 }
 
 impl RegistryError {
-    /// Classifies a non-success response by its status.
+    /// Classifies a registry's error response by its HTTP status.
     pub(crate) fn from_response(status: StatusCode, body: &[u8], wait: Option<Duration>) -> Self {
         let message = response_message(status, body);
         match status.as_u16() {

@@ -16,7 +16,7 @@ pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError>
         body.extend_from_slice(&chunk);
         if body.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(RegistryError::Malformed(format!(
-                "document exceeds the limit of {MAX_DOCUMENT_BYTES} bytes"
+                "the response body exceeds the limit of {MAX_DOCUMENT_BYTES} bytes"
             )));
         }
     }

@@ -43,8 +43,8 @@ impl RequestAuth {
 }
 
 impl AuthChallenge {
-    /// Parses a response's challenge. The token URL requests `scope` plus any scopes that the challenge
-    /// names.
+    /// Parses the `WWW-Authenticate` challenge of a registry's response. The token URL requests `scope` plus
+    /// any scopes that the challenge names.
     pub(crate) fn from_response(response: &Response, scope: &str) -> Option<AuthChallenge> {
         let headers = response.headers().get_all(WWW_AUTHENTICATE);
         let all = headers.iter().filter_map(|header| AuthChallenge::parse(header.to_str().ok()?, scope));
@@ -69,8 +69,8 @@ impl AuthChallenge {
         Some(AuthChallenge::Bearer(url))
     }
 
-    /// Obtains the authorization that the challenge requires. Even public images need a token, which is
-    /// issued anonymously.
+    /// Obtains the authorization that a registry's `WWW-Authenticate` challenge requires. Even public images
+    /// need a token, which is issued anonymously.
     pub(crate) async fn authenticate(
         self,
         http: &reqwest::Client,

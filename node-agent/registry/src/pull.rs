@@ -1,4 +1,5 @@
-//! Pulls manifests and blobs. An interrupted blob download resumes at the byte where it stopped.
+//! Pulls container image manifests and blobs from a registry. An interrupted blob download resumes at the
+//! byte where it stopped.
 
 use bytes::{Buf, Bytes};
 use container_image::{Blob, Digest, ManifestOrIndex};
@@ -26,14 +27,15 @@ pub struct FetchedManifest {
 struct Download<'r> {
     repository: &'r Repository,
     blob: &'r Blob,
-    /// Number of bytes delivered to the caller so far.
+    /// Number of the blob's bytes delivered to the caller so far.
     offset: u64,
-    /// The open response and the blob offset of its next byte.
+    /// The open HTTP response, and the offset in the blob of its next byte.
     response: Option<(Response, u64)>,
 }
 
 impl Repository {
-    /// Fetches a manifest or index by tag or digest. When fetched by digest, the content is verified.
+    /// Fetches an image manifest or index from the registry by tag or digest. When fetched by digest, the
+    /// content is verified.
     pub async fn manifest(&self, tag_or_digest: &str) -> Result<FetchedManifest, RegistryError> {
         let path = format!("manifests/{tag_or_digest}");
         let bytes = self.fetch_verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
@@ -45,7 +47,7 @@ impl Repository {
         self.fetch_verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
     }
 
-    /// Streams a blob of any size. The caller must verify its digest.
+    /// Streams a blob of any size from the registry. The caller must verify its digest.
     pub fn blob<'r>(
         &'r self,
         blob: &'r Blob,
@@ -83,7 +85,7 @@ impl Repository {
 }
 
 impl Download<'_> {
-    /// Returns the next chunk. The retry count resets whenever the download makes progress.
+    /// Returns the next chunk of the blob. The retry count resets whenever the download makes progress.
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, RegistryError> {
         let mut failures = 0;
         while self.offset < self.blob.size {

@@ -44,7 +44,7 @@ impl Repository {
         self.registry.with_retries(attempt).await
     }
 
-    /// Uploads a manifest under `tag`. Its blobs must already be in the registry.
+    /// Uploads an image manifest under `tag`. Its blobs must already be in the registry.
     pub async fn push_manifest(&self, tag: &str, bytes: &[u8]) -> Result<(), RegistryError> {
         let format =
             serde_json::from_slice::<ManifestOrIndex>(bytes)?.media_type.unwrap_or(OCI_MANIFEST.into());

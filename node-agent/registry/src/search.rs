@@ -1,4 +1,4 @@
-//! Searches for repositories and lists tags.
+//! Searches a container image registry for repositories and lists tags.
 
 use reqwest::{Method, Url};
 use serde::Deserialize;
@@ -8,9 +8,9 @@ use crate::client::{DOCKER_HUB, RegistryClient, Repository};
 use crate::error::RegistryError;
 use crate::http::{body, header};
 
-/// Maximum number of pages read from a paginated list.
+/// Maximum number of pages read from a registry's paginated list of tags or repositories.
 const PAGES_MAX: usize = 200;
-/// Maximum number of similar tags to suggest.
+/// Maximum number of similar image tags to suggest for a tag that doesn't exist.
 const MAX_SIMILAR_TAGS: usize = 5;
 
 /// A repository returned by a registry search.
@@ -49,7 +49,7 @@ impl RegistryClient {
         Ok(serde_json::from_slice::<SearchResponse>(&self.read(url).await?)?.results)
     }
 
-    /// Reads all pages of a list of names.
+    /// Reads all pages of a registry's paginated list of tags or repository names.
     async fn list(&self, mut url: Url, key: &str) -> Result<Vec<String>, RegistryError> {
         let mut names = Vec::new();
         for _ in 0..PAGES_MAX {

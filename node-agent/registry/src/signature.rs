@@ -26,10 +26,10 @@ const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
 /// The in-toto predicate type of a signature. Any other predicate is an attestation, such as a vulnerability
 /// report, and doesn't approve the image.
 const SIGNING_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
-/// Maximum number of an image's referrers that are checked for signatures.
+/// Maximum number of a container image's OCI referrers (attached artifacts) that are checked for signatures.
 const REFERRERS_MAX: usize = 100;
 
-/// A set of trusted public keys. An image must be signed by at least one of them.
+/// A set of trusted public keys. A container image must be signed by at least one of them.
 #[derive(Debug)]
 pub struct TrustedKeys(Vec<UnparsedPublicKey<Vec<u8>>>);
 
@@ -96,8 +96,8 @@ impl Repository {
         Err(RegistryError::Unsigned(others))
     }
 
-    /// Returns the blobs that may be signatures of a manifest. Sorted smallest first, because attestations
-    /// are large.
+    /// Returns the blobs that may be cosign signatures of an image manifest. Sorted smallest first, so that
+    /// signatures are checked before attestations, which are large.
     async fn signatures(&self, digest: &Digest) -> Result<Vec<Descriptor>, RegistryError> {
         let mut names = vec![format!("sha256-{}.sig", digest.hex())];
         let referrers = self.referrers(digest).await?.and_then(|index| index.manifests).unwrap_or_default();
@@ -111,8 +111,8 @@ impl Repository {
         Ok(blobs)
     }
 
-    /// Fetches the index of a manifest's referrers. Falls back to the tag schema for a registry without the
-    /// referrers API.
+    /// Fetches the index of an image manifest's OCI referrers (attached artifacts). Falls back to the tag
+    /// `sha256-<hex>` for a registry without the referrers API.
     async fn referrers(&self, digest: &Digest) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.registry.read(self.url(&format!("referrers/{digest}"))?).await {
             Ok(index) => Ok(serde_json::from_slice(&index).ok()),

@@ -1,7 +1,9 @@
-//! The container bundle: an OCI runtime spec plus Dray's own settings (ID range, layers, cgroup, logs).
+//! The container bundle: an OCI runtime spec plus Dray's own settings (UID/GID range, image layers, cgroup,
+//! logs).
 //!
-//! A [`Bundle`] is plain data. It is written to `spec.json` in the instance directory first, so the shim, a
-//! restarted agent and a restore all see the same configuration. This module does not touch the kernel.
+//! A [`Bundle`] is plain data. It is written to `spec.json` in the container's directory first, so the
+//! container's shim, a restarted agent and a CRIU restore all see the same configuration. This module does
+//! not touch the kernel.
 
 use crate::id::InstanceId;
 use std::path::{Path, PathBuf};
@@ -19,27 +21,29 @@ use crate::spec::STDIN_ANNOTATION;
 pub struct IdMap {
     /// The host UID and GID of the container's root user.
     pub base: u32,
-    /// The number of ids in the range.
+    /// The number of UIDs and GIDs in the mapped range.
     pub size: u32,
-    /// Additional container IDs above `size`, padded with zeros. See [`IdMap::with_high`].
+    /// Additional container UIDs and GIDs above `size` that are also mapped. Unused elements are zero. See
+    /// [`IdMap::with_high`].
     high: [u32; IdMap::HIGH_MAX],
 }
 
 impl IdMap {
-    /// Maximum number of container IDs that can be mapped above the regular range.
+    /// Maximum number of a container's UIDs and GIDs that can be mapped above the regular range (0 to 65535).
     pub const HIGH_MAX: usize = 32;
-    /// The first of the container IDs whose host IDs are reassigned to high IDs. Neither Debian nor systemd
-    /// allocates these.
+    /// The first of the container UIDs and GIDs that give up their host IDs, so that IDs above 65535 can be
+    /// mapped instead. Neither Debian nor systemd allocates these.
     const FIRST_DISPLACED_ID: u32 = 61_100;
 
-    /// Creates the default mapping of 65536 IDs starting at host ID `base`.
+    /// Creates the default user namespace mapping of 65536 UIDs and GIDs, starting at host ID `base`.
     #[must_use]
     pub fn at(base: u32) -> Self {
         Self { base, size: 65536, high: [0; Self::HIGH_MAX] }
     }
 
-    /// Also maps the first [`Self::HIGH_MAX`] of `ids` that are above the regular range. The host range does
-    /// not grow: each high ID displaces a container ID from 61100 upward, which becomes unmapped.
+    /// Also maps up to [`Self::HIGH_MAX`] of the container UIDs and GIDs in `ids` that are above the regular
+    /// range (0 to 65535). The host range does not grow: each such ID takes over the host ID of a container
+    /// ID from 61100 upward, which becomes unmapped.
     #[must_use]
     pub fn with_high(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
         for id in ids {
@@ -53,7 +57,7 @@ impl IdMap {
         self
     }
 
-    /// Whether `id` is mapped in the container, as both a UID and a GID.
+    /// Whether `id` is mapped in the container's user namespace, as both a UID and a GID.
     #[must_use]
     pub fn has(&self, id: u32) -> bool {
         self.extents().iter().any(|[first, _, count]| (*first..first + count).contains(&id))
@@ -74,8 +78,8 @@ impl IdMap {
 /// Log rotation limits of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// Size at which the shim rotates the log file. During a migration, the last log file is read in full
-    /// while the container is frozen.
+    /// Size at which the container's log file is rotated. During a migration, the last log file is read in
+    /// full while the container is frozen.
     pub file_bytes: u64,
     /// The number of log files kept, the one being written included. At least 1.
     pub files: u32,
@@ -99,13 +103,15 @@ pub struct SeedFile {
     pub content: SeedContent,
 }
 
-/// The content of a [`SeedFile`].
+/// The content of a file that is written into a container's root filesystem before its first start
+/// ([`SeedFile`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SeedContent {
-    /// Text that every user may read.
+    /// A world-readable file with this text.
     Text(String),
-    /// A copy of this executable of the node. Unlike a bind mount, the copy migrates with the container.
+    /// A copy of the executable at this path on the node. Unlike a bind mount, the copy migrates with the
+    /// container.
     Executable(PathBuf),
 }
 
@@ -147,32 +153,32 @@ pub struct Bundle {
     /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. Namespaces are
     /// derived from `role`.
     pub spec: Spec,
-    /// The user from the image or workload (`name`, `uid`, `name:group`, `uid:gid`), resolved in the
-    /// container's `/etc/passwd`. `None` uses the numeric IDs in the spec.
+    /// The user to run as, from the container image or workload (`name`, `uid`, `name:group`, `uid:gid`),
+    /// resolved in the container's `/etc/passwd`. `None` uses the numeric IDs in the OCI spec.
     pub user: Option<String>,
     /// The user namespace mapping. `None` runs the container in the host's user namespace.
     pub idmap: Option<IdMap>,
-    /// Read-only layer directories, lowest first.
+    /// The container image's read-only layer directories, lowest first.
     pub layers: Vec<PathBuf>,
-    /// The directory that holds (or will hold) the overlay's `upper` and `work` directories.
+    /// The directory that holds (or will hold) the overlayfs `upper` and `work` directories.
     pub writable_dir: PathBuf,
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
     pub role: ContainerRole,
     pub logs: LogLimits,
-    /// Files to write before the first start.
+    /// Files to write into the container's root filesystem before its first start.
     pub files: Vec<SeedFile>,
-    /// The container's host-side network interface. It is set down while the container is frozen on lease
-    /// expiry, so that peers don't consider the container alive.
+    /// The container's host-side network interface. It is set down while the container is frozen because its
+    /// lease (this node's right to run it) has expired, so that peers don't consider the container alive.
     pub link: Option<String>,
     /// Path of an in-memory file with secret environment variables, as NUL-terminated `NAME=value` entries.
-    /// This keeps them out of the on-disk bundle file.
+    /// This keeps them out of the container's on-disk `spec.json`.
     pub secret_env: Option<PathBuf>,
 }
 
 impl Bundle {
-    /// Merges [`Bundle::secret_env`] into the spec and disables core dumps for the calling process. The
-    /// bundle must not be written to disk afterwards.
+    /// Merges the secret environment variables ([`Bundle::secret_env`]) into the OCI spec and disables core
+    /// dumps for the calling process. The bundle must not be written to disk afterwards.
     pub(crate) fn load_secret_env(&mut self) -> io::Result<()> {
         let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else { return Ok(()) };
         nix::sys::prctl::set_dumpable(false)?;
@@ -199,7 +205,7 @@ impl Bundle {
         self.writable_dir.join("upper")
     }
 
-    /// The overlay's work directory.
+    /// The overlayfs work directory.
     #[must_use]
     pub fn work_dir(&self) -> PathBuf {
         self.writable_dir.join("work")
@@ -213,10 +219,11 @@ impl Bundle {
     }
 }
 
-/// The file in an instance's directory that holds its [`Bundle`].
+/// The file in a container's directory that holds its configuration ([`Bundle`]).
 pub const SPEC_FILE: &str = "spec.json";
 
-/// Reads the instance's bundle. `None` if it has not been written yet.
+/// Reads a container's configuration from `spec.json` in its directory. `None` if it has not been written
+/// yet.
 pub(crate) fn read_bundle(instance_dir: &Path) -> Option<Bundle> {
     serde_json::from_slice(&fs::read(instance_dir.join(SPEC_FILE)).ok()?).ok()
 }

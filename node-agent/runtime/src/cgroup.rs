@@ -49,17 +49,17 @@ pub enum Controller {
     Io,
     /// Freezing and thawing of all processes.
     Freezer,
-    /// Device access control. Used only on nodes without a v2 hierarchy.
+    /// Device access control. Used only on nodes without a cgroup v2 hierarchy.
     Devices,
 }
 
-/// The cgroup API version of a hierarchy.
+/// The API version of a cgroup hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CgroupVersion {
-    /// One hierarchy per controller.
+    /// cgroup v1: one hierarchy per controller.
     V1,
-    /// The unified hierarchy.
+    /// cgroup v2: the unified hierarchy.
     V2,
 }
 
@@ -67,9 +67,9 @@ pub enum CgroupVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hierarchy {
     pub version: CgroupVersion,
-    /// The controllers that the runtime uses in this hierarchy.
+    /// The cgroup controllers that the runtime uses in this hierarchy.
     pub controllers: Vec<Controller>,
-    /// Where the hierarchy's root is mounted.
+    /// Where the cgroup hierarchy's root is mounted.
     pub mount_point: PathBuf,
     /// The cgroup's directory, below the mount point.
     pub dir: PathBuf,
@@ -120,7 +120,7 @@ fn system_error(error: &cgroups_rs::error::Error) -> io::Error {
 /// A cgroup, represented by its directory in each hierarchy that the runtime uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cgroup {
-    /// Each controller appears in at most one hierarchy.
+    /// The cgroup's directory in each hierarchy. Each controller appears in at most one hierarchy.
     pub hierarchies: Vec<Hierarchy>,
 }
 
@@ -136,12 +136,12 @@ impl Cgroup {
         self.hierarchies.iter().map(|hierarchy| hierarchy.dir.as_path())
     }
 
-    /// The hierarchy used for `controller`.
+    /// The cgroup hierarchy used for `controller`.
     pub(crate) fn hierarchy(&self, controller: Controller) -> Option<&Hierarchy> {
         self.hierarchies.iter().find(|hierarchy| hierarchy.controllers.contains(&controller))
     }
 
-    /// Returns the v2 hierarchy if it is the only one.
+    /// Returns the cgroup v2 hierarchy if it is the only one.
     pub(crate) fn unified(&self) -> Option<&Hierarchy> {
         match self.hierarchies.as_slice() {
             [only] if only.version == CgroupVersion::V2 => Some(only),

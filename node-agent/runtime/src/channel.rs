@@ -1,4 +1,4 @@
-//! The transport between agent and shim: one JSON message per `SOCK_SEQPACKET` packet.
+//! The transport between the node agent and a container's shim: one JSON message per `SOCK_SEQPACKET` packet.
 
 use std::fs::Permissions;
 use std::io;
@@ -22,10 +22,11 @@ use serde::de::DeserializeOwned;
 
 use crate::protocol::{MESSAGE_BYTES_MAX, SOCKET_FILE};
 
-/// Maximum number of descriptors per message (the kernel's `SCM_MAX_FD`).
+/// Maximum number of file descriptors per Unix socket message (the kernel's `SCM_MAX_FD`).
 const FDS_MAX: usize = 253;
 
-/// One end of a connection.
+/// One end of a `SOCK_SEQPACKET` Unix socket connection that carries JSON messages, such as between the agent
+/// and a container's shim.
 #[derive(Debug)]
 pub(crate) struct Channel {
     fd: OwnedFd,
@@ -48,8 +49,8 @@ impl Channel {
         Self { fd }
     }
 
-    /// Connects to the shim in `run_dir`, waiting at most `timeout` if the shim is not accepting
-    /// connections.
+    /// Connects to the socket of a container's shim in `run_dir`, waiting at most `timeout` if the shim is
+    /// not accepting connections.
     pub(crate) fn connect(run_dir: &Path, timeout: Duration) -> io::Result<Self> {
         let fd = new_socket(SockFlag::SOCK_CLOEXEC)?;
         // The send timeout also applies to connect (socket(7)).
@@ -64,7 +65,7 @@ impl Channel {
         Ok(setsockopt(&self.fd, sockopt::SendTimeout, &time_value(timeout))?)
     }
 
-    /// Sends one message.
+    /// Sends one JSON message over the Unix socket.
     pub(crate) fn send(&self, message: &impl Serialize) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         send(self.fd.as_raw_fd(), &bytes, MsgFlags::MSG_NOSIGNAL)?;
@@ -95,7 +96,7 @@ impl Channel {
 }
 
 impl Channel {
-    /// Sends one message together with descriptors.
+    /// Sends one JSON message together with file descriptors.
     pub(crate) fn send_with(&self, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         let raw: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
@@ -106,7 +107,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Receives one message and its attached descriptors.
+    /// Receives one JSON message and its attached file descriptors.
     pub(crate) fn receive_with<M: DeserializeOwned>(&self) -> io::Result<(Option<M>, Vec<OwnedFd>)> {
         let mut buffer = vec![0; self.next_length()?];
         let mut space = cmsg_space!([RawFd; FDS_MAX]);
@@ -131,7 +132,7 @@ impl Channel {
     }
 }
 
-/// Binds and listens on the shim's socket in `run_dir`. A stale socket is replaced.
+/// Binds and listens on the Unix socket of a container's shim in `run_dir`. A stale socket is replaced.
 pub(crate) fn listen_in(run_dir: &Path) -> io::Result<OwnedFd> {
     match std::fs::remove_file(run_dir.join(SOCKET_FILE)) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
@@ -163,8 +164,8 @@ fn new_socket(flags: SockFlag) -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)?)
 }
 
-/// Calls `act` with the shim's socket address, expressed via `/proc/self/fd` because the real path may exceed
-/// the 107-byte limit.
+/// Calls `act` with the Unix socket address of a container's shim, expressed via `/proc/self/fd` because the
+/// real path may exceed the 107-byte limit.
 fn with_address(run_dir: &Path, act: impl FnOnce(&UnixAddr) -> nix::Result<()>) -> io::Result<()> {
     let dir =
         rustix::fs::openat(CWD, run_dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;

@@ -1,8 +1,9 @@
-//! The agent-facing API to create, adopt and delete containers. All calls block, and return quickly unless
-//! documented otherwise.
+//! The node agent's API to create and delete containers, and to reconnect to existing ones. All calls block,
+//! and return quickly unless documented otherwise.
 //!
 //! A [`Runtime`] holds only two directories and the binary to re-exec. All container state lives on disk and
-//! in the shims, so the agent can be killed at any time and a new one can take over.
+//! in the containers' shims (parent processes), so the agent can be killed at any time and a new one can take
+//! over.
 
 mod container;
 mod delete;
@@ -31,10 +32,11 @@ pub use container::{Attachment, Container};
 pub use delete::DeleteError;
 pub use events::ContainerEvents;
 
-/// The file in an instance's directory that receives the shim's stderr.
+/// The file in a container's directory that receives the stderr of the container's shim.
 const SHIM_LOG: &str = "shim.log";
 
-/// Maximum number of bytes that [`Runtime::shim_log_tail`] returns from the end of the shim's log.
+/// Maximum number of bytes that [`Runtime::shim_log_tail`] returns from the end of a container shim's error
+/// log.
 const SHIM_LOG_TAIL_BYTES: usize = 2048;
 
 /// Manages the containers of one node.
@@ -56,37 +58,38 @@ pub enum CreateError {
         #[source]
         cause: io::Error,
     },
-    #[error("failed to start the shim")]
+    #[error("failed to start the container's shim")]
     Spawn(#[source] io::Error),
-    /// The request to the shim failed or was rejected.
+    /// The request to the container's shim failed or was rejected.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
-/// The result of [`Runtime::adopt`].
+/// The result of reconnecting to an existing container with [`Runtime::adopt`].
 #[derive(Debug)]
 pub enum Adopted {
-    /// The shim is running and reported this state.
+    /// The container's shim is running and reported this state.
     Live(Container, Box<ShimState>),
-    /// The shim and all container processes have exited. Holds the last persisted state, if any.
+    /// The container's shim and all of its processes have exited. Holds the last persisted state, if any.
     Dead(Option<Box<ShimState>>),
 }
 
-/// An error from adopting a container, whose state is therefore unknown.
+/// An error from reconnecting to an existing container, whose state is therefore unknown.
 #[derive(Debug, Error)]
 pub enum AdoptError {
-    /// The persisted state is unreadable.
+    /// The container's persisted state is unreadable.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The shim may be alive but does not respond.
+    /// The container's shim may be alive but does not respond.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl Runtime {
-    /// Creates a runtime that keeps a subdirectory per instance in `containers_dir` and `run_dir`, creating
-    /// both as needed. The parents of `run_dir` must be searchable by all users (preferably mode 0711). Shims
-    /// re-exec the current binary, whose `main` must call [`crate::dispatch`] first.
+    /// Creates a container runtime that keeps a subdirectory per container in `containers_dir` and `run_dir`,
+    /// creating both as needed. The parents of `run_dir` must be searchable by all users (preferably mode
+    /// 0711). The containers' shims re-exec the current binary, whose `main` must call [`crate::dispatch`]
+    /// first.
     pub fn new(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -94,8 +97,8 @@ impl Runtime {
         Self::with_shim_binary(containers_dir, run_dir, Path::new("/proc/self/exe"))
     }
 
-    /// Like [`Runtime::new`], but shims run the given binary, whose `main` must call [`crate::dispatch`]
-    /// first.
+    /// Like [`Runtime::new`], but the containers' shims run the given binary, whose `main` must call
+    /// [`crate::dispatch`] first.
     pub fn with_shim_binary(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -105,19 +108,19 @@ impl Runtime {
         Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), shim_binary })
     }
 
-    /// The instance's persistent directory, which survives a reboot.
+    /// A container's persistent directory, which survives a reboot.
     #[must_use]
     pub fn instance_dir(&self, instance: &InstanceId) -> PathBuf {
         self.containers_dir.join(instance.as_str())
     }
 
-    /// The instance's runtime directory, whose contents are invalid after a reboot.
+    /// A container's runtime directory, whose contents are invalid after a reboot.
     #[must_use]
     pub fn instance_run_dir(&self, instance: &InstanceId) -> PathBuf {
         self.run_dir.join(instance.as_str())
     }
 
-    /// Lists all instances that have a directory, in any state.
+    /// Lists all containers that have a directory on this node, in any state.
     pub fn list(&self) -> io::Result<Vec<InstanceId>> {
         let mut instances = Vec::new();
         let entries = match fs::read_dir(&self.containers_dir) {
@@ -137,15 +140,15 @@ impl Runtime {
     /// [`Runtime::delete`] removes.
     ///
     /// # Errors
-    /// Fails if the instance already exists or a setup step fails. [`CreateError::Request`] with
-    /// [`crate::Refusal::Program`] means that the workload or its image is at fault.
+    /// Fails if the container already exists or a setup step fails. [`CreateError::Request`] with
+    /// [`crate::Refusal::Program`] means that the workload or its container image is at fault.
     pub fn create(&self, bundle: &Bundle) -> Result<Container, CreateError> {
         self.launch(bundle, &ShimRequest::Create)
     }
 
-    /// Prepares a restore: creates the cgroup and mounts and starts a waiting CRIU, but no container process.
-    /// The caller then provides the CRIU images, the upper directory and the tmpfs contents
-    /// ([`State::externals`]), and calls [`Container::restore`].
+    /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU, but no
+    /// container process. The caller then provides the CRIU images, the overlayfs upper directory and the
+    /// tmpfs contents ([`ShimState::externals`]), and calls [`Container::restore`].
     pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreParams) -> Result<Container, CreateError> {
         self.launch(bundle, &ShimRequest::Prepare(order.clone()))
     }
@@ -164,13 +167,13 @@ impl Runtime {
         }
     }
 
-    /// Reads an instance's last persisted state, whether or not its shim is alive. `None` if there is none.
+    /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there is none.
     pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, StateError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
-    /// Returns the tail of the shim's error log, to help explain why the shim exited. `None` if the log is
-    /// empty.
+    /// Returns the tail of the error log of a container's shim, to help explain why the shim exited. `None`
+    /// if the log is empty.
     #[must_use]
     pub fn shim_log_tail(&self, instance: &InstanceId) -> Option<String> {
         let log = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
@@ -178,7 +181,7 @@ impl Runtime {
         Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|text| !text.is_empty())
     }
 
-    /// The binary to re-exec for shims and helpers.
+    /// The binary to re-exec for container shims and for the exec and copy helper processes.
     pub(crate) fn shim_binary(&self) -> &ShimBinary {
         &self.shim_binary
     }
@@ -207,8 +210,8 @@ impl Runtime {
         Ok(container)
     }
 
-    /// Starts the shim with the listening socket as its stdin, so clients can connect before the shim is
-    /// ready.
+    /// Starts a container's shim with the listening socket as its stdin, so clients can connect before the
+    /// shim is ready.
     fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), CreateError> {
         let log = dir.join(SHIM_LOG);
         let stderr = File::create(&log).map_err(path_error(&log))?;

@@ -1,5 +1,5 @@
-//! Derives a container's security context from its bundle. CRIU images are validated against this context
-//! before a restore.
+//! Derives a container's security context from its configuration (bundle). CRIU images are validated against
+//! this context before a restore.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::mounts::{MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::process::capability_set;
 use crate::security::{SeccompError, SeccompFilters};
 
-/// The bundle has an invalid seccomp profile or mount.
+/// The container's OCI spec has an invalid seccomp profile or mount.
 #[derive(Debug, Error)]
 pub(crate) enum SecurityContextError {
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! Copies files into and out of a container as tar archives, without requiring `tar` in the image.
+//! Copies files into and out of a container as tar archives, without requiring `tar` in the container image.
 //!
 //! A helper process (a re-exec of this binary) joins the container's user and mount namespaces. The kernel
 //! then resolves all paths inside the container's root, and the helper is unprivileged on the host. Container
@@ -32,28 +32,28 @@ use crate::rootfs;
 use crate::state::{ProcessId, ShimState};
 use crate::sys::exit_now;
 
-/// The capabilities that the helper keeps in the container's user namespace.
+/// The capabilities that the file copy helper process keeps in the container's user namespace.
 const HELPER_CAPABILITIES: [Capability; 4] =
     [Capability::CAP_CHOWN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_FSETID];
 
-/// Maximum number of skipped files that the copy helper reports by name.
+/// Maximum number of skipped files (devices and named pipes) that a copy into a container reports by name.
 const SKIPPED_NAMES_MAX: usize = 20;
 
 /// A request to copy files into or out of a container. Relative paths start at the container's root.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum CopyRequest {
-    /// Copy out of the container. The helper writes a tar archive to its stdout.
+    /// Copy files out of the container. A helper process writes them to its stdout as a tar archive.
     Out {
         /// The file or directory to copy.
         path: String,
         /// Whether to follow a symlink at `path`.
         follow_link: bool,
     },
-    /// Copy into the container. The helper unpacks a tar archive from its stdin.
+    /// Copy files into the container. A helper process unpacks a tar archive from its stdin.
     In {
-        /// See [`Destination::path`].
+        /// As in cp(1): an existing directory in the container to copy into, or else the path of the copy.
         path: PathBuf,
-        /// See [`Destination::name`].
+        /// The name of the copied file or directory at the top of the tar archive. See [`Destination::name`].
         name: String,
         /// Whether files keep their owners and set-user-ID bits. Otherwise they belong to the container's
         /// root user.
@@ -61,7 +61,7 @@ pub enum CopyRequest {
     },
 }
 
-/// The copy helper's input, passed as a JSON argument.
+/// The input of the helper process that copies files into or out of a container, passed as a JSON argument.
 #[derive(Debug, Serialize, Deserialize)]
 struct CopyJob {
     instance_dir: PathBuf,
@@ -71,8 +71,9 @@ struct CopyJob {
 }
 
 impl Runtime {
-    /// Builds the command that starts a copy helper with piped stdio. The helper writes warnings and errors
-    /// to stderr. It cleans up and exits when its pipes are closed.
+    /// Builds the command that starts the helper process for copying files into or out of a container, with
+    /// piped stdio. The helper writes warnings and errors to stderr. It cleans up and exits when its pipes
+    /// are closed.
     ///
     /// # Errors
     /// Fails if a path is not valid UTF-8.
@@ -95,7 +96,8 @@ impl Runtime {
     }
 }
 
-/// Entry point of the copy helper. `args` are the arguments after `container-copy`.
+/// Entry point of the helper process that copies files into or out of a container. `args` are the arguments
+/// after `container-copy`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
     match copy(&args.concat()) {
         Ok(()) => ExitCode::SUCCESS,

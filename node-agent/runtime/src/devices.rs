@@ -28,7 +28,7 @@ const LINKS: [(&str, &str); 5] = [
 /// Mount points in `/dev`.
 const DIRS: [&str; 3] = ["pts", "shm", "mqueue"];
 
-/// An error from populating `/dev`.
+/// An error from populating a container's `/dev`.
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
     #[error("failed to create {name}")]
@@ -41,7 +41,8 @@ pub(crate) enum DeviceError {
     Unsupported(PathBuf),
 }
 
-/// Populates the empty directory `dev`, with entries owned by the host ID `owner`.
+/// Populates the empty directory `dev`, a container's `/dev`, with device nodes, directories and symlinks.
+/// Nodes and directories are owned by the host UID and GID `owner`.
 pub(crate) fn populate_dev(
     dev: BorrowedFd<'_>,
     extra: &[LinuxDevice],

@@ -37,7 +37,8 @@ pub struct ExecRequest {
     pub env: Vec<String>,
     /// Working directory. `None` uses the container's.
     pub cwd: Option<PathBuf>,
-    /// The user, in the format of [`crate::Bundle::user`]. `None` uses the container's.
+    /// The user to run the command as (`name`, `uid`, `name:group` or `uid:gid`). `None` uses the
+    /// container's.
     pub user: Option<String>,
     /// The size of the command's TTY. `None` connects stdio to pipes instead.
     pub terminal: Option<TerminalSize>,
@@ -60,8 +61,8 @@ pub enum ExecStdio {
     },
 }
 
-/// A command running in a container. Dropping this value kills the command. The descriptor becomes readable
-/// when the command exits.
+/// A command running in a container. Dropping this value kills the command. The value's file descriptor
+/// becomes readable when the command exits.
 #[derive(Debug)]
 pub struct Exec {
     stdio: Option<ExecStdio>,
@@ -81,7 +82,7 @@ pub struct ExecExit {
 /// An error from executing a command in a container.
 #[derive(Debug, Error)]
 pub enum ExecError {
-    /// The exec helper failed to start or did not respond.
+    /// The helper process that runs the command in the container failed to start or did not respond.
     #[error("failed to {step}")]
     Helper {
         /// The operation that failed, as a verb phrase.
@@ -89,7 +90,7 @@ pub enum ExecError {
         #[source]
         cause: io::Error,
     },
-    /// The request to the shim failed.
+    /// The request to the container's shim failed.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The container is not running, or the command cannot be executed.
@@ -97,12 +98,12 @@ pub enum ExecError {
     Refused(#[from] Refusal),
 }
 
-/// The exec helper's input: a command and the container to run it in.
+/// The input of the exec helper process: a command and the container to run it in.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecJob {
-    /// The directory that contains the container's bundle.
+    /// The directory that contains the container's configuration (`spec.json`).
     pub instance_dir: PathBuf,
-    /// The container's init.
+    /// The container's init process.
     pub init: ProcessId,
     pub request: ExecRequest,
 }
@@ -110,15 +111,16 @@ pub(crate) struct ExecJob {
 /// Timeout for an exec command to start.
 const EXEC_START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-/// A message from the caller to the exec helper. `Run` carries the command's three stdio pipes, unless it
-/// uses a terminal.
+/// A message to the helper process that runs a command in a container. `Run` carries the command's three
+/// stdio pipes, unless it uses a terminal.
 #[derive(Debug, Serialize, Deserialize)]
 enum HelperRequest {
     Run { job: ExecJob },
     Signal { signal: i32 },
 }
 
-/// A message from the exec helper to the caller. `Started` carries the PTY master, if there is one.
+/// A message from the helper process that runs a command in a container. `Started` carries the PTY master, if
+/// there is one.
 #[derive(Debug, Serialize, Deserialize)]
 enum HelperEvent {
     Started,

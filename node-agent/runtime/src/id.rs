@@ -3,7 +3,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use thiserror::Error;
 
-/// Identifies a container on a node by its task and placement epoch, for example `redis-0@3`.
+/// Identifies a container on a node by its task and its fencing epoch (which changes whenever a node is given
+/// the right to run the task), for example `redis-0@3`.
 ///
 /// The ID is also used as a directory name, so it is validated to be a single path component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -20,7 +21,7 @@ pub struct InvalidInstanceId {
 }
 
 impl InstanceId {
-    /// Validates `text` as an instance ID.
+    /// Validates `text` as the ID of a container instance, such as `redis-0@3`.
     ///
     /// # Errors
     /// Fails unless `text` is 1 to 128 characters of `[A-Za-z0-9._@-]` and does not start with a dot.

@@ -1,14 +1,15 @@
 //! The container's init process, from its creation in new namespaces until it execs the container's command.
 //!
-//! Init is a fork of the single-threaded shim. The two exchange one packet per step over a socket pair:
+//! Init is a fork of the container's single-threaded shim. The two exchange one packet per step over a socket
+//! pair:
 //!
 //! ```text
 //!                                       init: session, cgroups
-//! shim: Cue::Assemble  IDs are mapped,  init: mounts, pivot_root, masked paths, resolves the command
+//! shim: Assemble       IDs are mapped,  init: mounts, pivot_root, masked paths, resolves the command
 //!       mounts are prepared
-//! init: Report         ready or failed  shim: records the result, waits for the agent
-//! shim: Cue::Go        on start         init: drops privileges, execs (which closes the socket)
-//! init: Report         if the exec failed
+//! init: InitReport     ready or failed  shim: records the result, waits for the agent
+//! shim: Go             on start         init: drops privileges, execs (which closes the socket)
+//! init: InitReport     if the exec failed
 //! ```
 //!
 //! If the shim dies, the socket closes and init exits.
@@ -42,26 +43,28 @@ use container_checkpoint::chain;
 
 use assemble::AssembleError;
 
-/// A message from the shim to the container's init.
+/// A message from a container's shim to the container's init process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InitCommand {
-    /// Init's IDs are mapped, so it can assemble the root filesystem. Carries the detached mounts: the root,
-    /// the empty directory, and one per attach step.
+    /// Tells the container's init process that its UIDs and GIDs are mapped, so it can assemble the root
+    /// filesystem. Carries the detached mounts as file descriptors: the root, the empty directory for masking
+    /// paths, and one for each step that attaches a mount.
     Assemble { steps: Vec<MountStep> },
     /// Execute the container's command.
     Go,
 }
 
-/// A message from the container's init to the shim.
+/// A message from a container's init process to the container's shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InitReport {
-    /// Setup and validation succeeded. Lists the masked paths, and carries the PTY master if there is one.
+    /// The container is set up and ready to start. Lists the masked paths, and carries the PTY master if
+    /// there is one.
     Ready { masked: Vec<ExternalMount> },
-    /// Setup or the exec failed.
+    /// Setting up the container or executing its command failed.
     Failed { refusal: Refusal },
 }
 
-/// The inputs of the container's init, prepared by the shim.
+/// The inputs of a container's init process, prepared by the container's shim.
 #[derive(Debug)]
 pub(crate) struct Init<'a> {
     pub bundle: &'a Bundle,
@@ -73,12 +76,12 @@ pub(crate) struct Init<'a> {
     pub stderr: OwnedFd,
 }
 
-/// An error that prevents init from executing the container's command.
+/// An error that prevents a container's init process from executing the container's command.
 #[derive(Debug, Error)]
 enum InitError {
-    #[error("failed to communicate with the shim")]
+    #[error("failed to communicate with the container's shim")]
     Channel(#[source] io::Error),
-    #[error("the shim exited")]
+    #[error("the container's shim exited before the container started")]
     Orphaned,
     #[error("failed to {step}")]
     Step {
@@ -119,8 +122,8 @@ impl Init<'_> {
         exit_now(code)
     }
 
-    /// Sets up the container and resolves its command. Returns `None` for a main container, whose command is
-    /// resolved at start.
+    /// Sets up the container and resolves its command. Returns `None` for the main container of a
+    /// multi-container task, whose command is resolved at start because an init container may provide it.
     fn prepare(&self, entry: CgroupJoiner) -> Result<Option<ResolvedCommand>, InitError> {
         become_session_leader()
             .map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
@@ -200,8 +203,9 @@ fn connect_terminal() -> io::Result<OwnedFd> {
     Ok(master)
 }
 
-/// Starts a new session, which CRIU requires to be inside the container. Also resets signal actions and the
-/// signal mask, and arranges for init to die with the shim.
+/// Starts a new session (setsid(2)), because CRIU requires the session leader to be inside the container.
+/// Also resets signal actions and the signal mask, and arranges for this process to die with the container's
+/// shim.
 fn become_session_leader() -> nix::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     default_signal_actions();

@@ -77,8 +77,9 @@ pub use state::{
 pub use sys::{limit_malloc_arenas, trim_heap};
 pub use terminal::TerminalSize;
 
-/// Runs this process as a shim, exec helper or copy helper if `args` (including `argv[0]`) select one, and
-/// returns the exit code. Call this first in `main`.
+/// Runs this process as a container's shim, or as the helper that executes a command in or copies files to or
+/// from a container, if `args` (including `argv[0]`) select one of these. Returns the exit code. Call this
+/// first in `main`.
 #[must_use]
 pub fn dispatch(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let args: Vec<String> = args.into_iter().skip(1).filter_map(|arg| arg.into_string().ok()).collect();

@@ -1,4 +1,4 @@
-//! Parses the OCI spec's mounts into mount plans. This module performs no mounts.
+//! Parses and validates the mounts in a container's OCI spec. This module performs no mounts.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -16,20 +16,20 @@ pub(crate) struct MountPlan {
     pub kind: MountKind,
     /// `MOUNT_ATTR_*` flags.
     pub attributes: u64,
-    /// Filesystem-specific options.
+    /// Filesystem-specific mount options.
     pub data: Vec<(String, Option<String>)>,
 }
 
 /// The type of a container mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountKind {
-    /// A kernel filesystem, mounted by init inside the container's namespaces.
+    /// A kernel filesystem such as procfs, mounted by the container's init process inside its namespaces.
     Kernel(KernelFs),
-    /// A tmpfs created by the shim. Its contents are transferred in a migration.
+    /// A tmpfs created by the container's shim. Its contents are transferred in a migration.
     Tmpfs,
-    /// `/dev`: a tmpfs with device nodes, created by the shim.
+    /// `/dev`: a tmpfs with device nodes, created by the container's shim.
     Devices,
-    /// The container's own cgroup, read-only.
+    /// A read-only mount of the container's own cgroup.
     Cgroup,
     /// A bind mount of a host file or directory.
     Bind { source: PathBuf, options: BindOptions },
@@ -38,7 +38,7 @@ pub(crate) enum MountKind {
 /// Options of a bind mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BindOptions {
-    /// Whether submounts are included.
+    /// Whether the bind mount includes submounts.
     pub(crate) recursive: bool,
     /// Whether the mount is idmapped to the container's user namespace.
     pub(crate) idmapped: bool,
@@ -94,7 +94,8 @@ pub(crate) fn plan_mounts(mounts: &[Mount]) -> Result<Vec<MountPlan>, MountPlanE
 }
 
 impl MountPlan {
-    /// How the mount is backed as a CRIU external mount. `None` if CRIU mounts it itself.
+    /// What backs the mount (tmpfs, `/dev` or a bind mount), if it is declared to CRIU as an external mount.
+    /// `None` if CRIU mounts it itself.
     pub(crate) fn backing(&self) -> Option<MountBacking> {
         match &self.kind {
             MountKind::Kernel(_) => None,

@@ -1,4 +1,4 @@
-//! Namespace setup: a container's clone flags, its ID maps, and user namespaces for idmapped mounts.
+//! Namespace setup: a container's clone flags, its UID and GID maps, and user namespaces for idmapped mounts.
 
 use std::fs;
 use std::io;
@@ -76,7 +76,8 @@ pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, NamespaceError> {
     fs::File::open(&path).map(OwnedFd::from).map_err(|cause| NamespaceError::Open { path, cause })
 }
 
-/// A user namespace with a given map, for `MOUNT_ATTR_IDMAP` in a restore.
+/// A user namespace with a given UID and GID map, used to create idmapped mounts (`MOUNT_ATTR_IDMAP`) for a
+/// container restore.
 ///
 /// The container's own user namespace cannot be used, because CRIU creates it after the mounts. An idmapped
 /// mount keeps only the map, so any namespace with the same map works.

@@ -17,9 +17,9 @@ use thiserror::Error;
 
 use crate::namespaces::ensure_mount_namespace;
 
-/// Overlayfs options that keep an upper directory valid on another node with the same layers. Nothing in it
-/// may depend on inode numbers, file handles or data left in a lower layer. A renamed image directory records
-/// its old path (`redirect_dir`), which is the same on every node.
+/// Overlayfs options that keep an upper directory valid on another node with the same image layers. Nothing
+/// in it may depend on inode numbers, file handles or data left in a lower layer. A renamed directory of the
+/// container image records its old path (`redirect_dir`), which is the same on every node.
 const PORTABLE_OPTIONS: [(&str, &str); 4] =
     [("index", "off"), ("xino", "off"), ("metacopy", "off"), ("redirect_dir", "on")];
 
@@ -29,15 +29,15 @@ const OPTION_BYTES_MAX: usize = 255;
 /// The layers of an overlayfs mount.
 #[derive(Debug)]
 pub(crate) struct Overlay {
-    /// Read-only layers, lowest first.
+    /// The container image's read-only layers, lowest first.
     pub layers: Vec<Layer>,
-    /// The directory that contains `upper` and `work`.
+    /// The directory that contains the overlayfs `upper` and `work` directories.
     pub writable: Layer,
-    /// The host ID of the container's root user.
+    /// The host UID and GID of the container's root user.
     pub owner: u32,
 }
 
-/// A layer directory and a detached, idmapped mount of it.
+/// An overlayfs layer's directory and a detached, idmapped mount of it.
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub path: PathBuf,
@@ -74,7 +74,7 @@ impl Layer {
 }
 
 impl Overlay {
-    /// Creates the overlay as a detached mount.
+    /// Creates the overlayfs as a detached mount.
     pub(crate) fn mount(&self) -> Result<OwnedFd, OverlayError> {
         if self.layers.is_empty() {
             return Err(OverlayError::NoLayers);
@@ -87,8 +87,8 @@ impl Overlay {
         }
     }
 
-    /// Fallback for older kernels. Before Linux 6.15, layers must be attached in the caller's mount
-    /// namespace. Before 6.7, they cannot be added one at a time.
+    /// Mounts the overlayfs on older kernels. Before Linux 6.15, layers must be attached in the caller's
+    /// mount namespace. Before 6.7, they cannot be added one at a time.
     ///
     /// The layers are temporarily attached over their own directories in a private mount namespace. The
     /// overlay keeps its own clones of those mounts.
@@ -119,8 +119,8 @@ impl Overlay {
             .map_err(failed("fsmount"))
     }
 
-    /// Adds each layer with its own `lowerdir+` option (Linux 6.7). The kernel expects the highest layer
-    /// first.
+    /// Adds each overlayfs layer with its own `lowerdir+` option (Linux 6.7). The kernel expects the highest
+    /// layer first.
     fn add_layers_individually(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         self.layers.iter().rev().try_for_each(|layer| {
             fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string())
@@ -128,7 +128,7 @@ impl Overlay {
         })
     }
 
-    /// Adds all layers in a single `lowerdir` option.
+    /// Adds all overlayfs layers in a single `lowerdir` option.
     fn add_layers_joined(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         let names: Vec<String> =
             self.layers.iter().rev().map(|layer| layer.mount.as_raw_fd().to_string()).collect();
@@ -152,7 +152,7 @@ impl Overlay {
     }
 }
 
-/// Calls `act` with the effective ids of `owner` and all capabilities.
+/// Calls `act` with `owner` as the effective UID and GID, and with all capabilities.
 fn as_owner<T>(owner: u32, act: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
     if owner == 0 {
         return act();

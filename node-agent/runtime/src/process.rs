@@ -62,7 +62,7 @@ pub(crate) enum LaunchError {
 }
 
 impl LaunchError {
-    /// Returns the shell-style exit code if the workload or its image caused the error.
+    /// Returns the shell-style exit code if the workload or its container image caused the error.
     pub(crate) fn exit_code(&self) -> Option<i32> {
         match self {
             Self::Command(error) => Some(error.exit_code()),
@@ -89,8 +89,8 @@ pub(crate) struct ResolvedCommand {
 }
 
 impl ResolvedCommand {
-    /// Resolves the user and executable in the container's root filesystem, which must already be the
-    /// caller's root. `user` overrides the numeric IDs in `process`.
+    /// Resolves the user and executable in the container's root filesystem, which must already be the calling
+    /// process's root directory. `user` overrides the numeric UID and GID in `process`.
     pub(crate) fn resolve(
         process: &Process,
         user: Option<&str>,

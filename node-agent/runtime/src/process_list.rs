@@ -92,7 +92,7 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
     Some((stat.ppid, facts))
 }
 
-/// Translates a host ID to a container ID using the contents of a `uid_map` (user_namespaces(7)).
+/// Translates a host UID to a container UID using the contents of a `uid_map` (user_namespaces(7)).
 fn to_container_id(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().flat_map(str::parse::<u32>);
@@ -101,8 +101,8 @@ fn to_container_id(map: &str, id: u32) -> Option<u32> {
     })
 }
 
-/// Reads a `/proc/<pid>` file as lossy UTF-8. The `procfs` parsers fail on non-UTF-8 names, which would let a
-/// process hide.
+/// Reads a `/proc/<pid>` file as lossy UTF-8. The `procfs` parsers fail on non-UTF-8 process names, which
+/// would let a process hide from the process list.
 fn read_proc_file(process: &Process, file: &str, bytes_max: u64) -> Option<String> {
     let mut bytes = Vec::new();
     process.open_relative(file).ok()?.take(bytes_max).read_to_end(&mut bytes).ok()?;

@@ -1,5 +1,5 @@
-//! The protocol between agent and shim. Each message is JSON in one `SOCK_SEQPACKET` packet
-//! ([`super::channel`]).
+//! The protocol between the node agent and a container's shim. Each message is JSON in one `SOCK_SEQPACKET`
+//! packet ([`super::channel`]).
 //!
 //! A connection carries one request and its reply. After [`ShimRequest::Subscribe`] the shim sends [`ShimEvent`]s instead,
 //! until either side closes the connection.
@@ -16,68 +16,70 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::{ContainerExit, RestoreHook, ShimState};
 
-/// The socket's file name inside of the instance's run directory.
+/// File name of the Unix socket of a container's shim, in the container's runtime directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
 
-/// Maximum size of an encoded message.
+/// Maximum size of a JSON message between the agent and a container's shim.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// A request from the agent to a shim.
+/// A request from the node agent to a container's shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
 pub(crate) enum ShimRequest {
     /// Return the container's state.
     Status,
-    /// Stream an [`ShimEvent`] for every change, starting with the current state.
+    /// Stream a [`ShimEvent`] for every change of the container's state, starting with the current state.
     Subscribe,
     /// Stream the container's output on this connection ([`super::attached`]). The reply carries the
     /// container's stdin descriptor, if there is one.
     Attach,
-    /// Create the cgroup, namespaces and root filesystem from `spec.json`, and keep init waiting for
-    /// [`ShimRequest::Start`].
+    /// Create the container's cgroup, namespaces and root filesystem from `spec.json`, and keep its init
+    /// process waiting for [`ShimRequest::Start`].
     Create,
     /// Prepare a restore: create the cgroup and mounts and start CRIU, but no container process.
     Prepare(RestoreParams),
     /// Execute the container's command.
     Start,
-    /// Send a signal to init.
+    /// Send a signal to the container's init process.
     Signal { signal: i32 },
     /// Kill all processes in the container, including frozen ones.
     KillAll,
-    /// Hand control of the freezer to the agent: lease renewals don't thaw the container until
-    /// [`ShimRequest::Resume`].
+    /// Hand control of the container's cgroup freezer to the agent: until [`ShimRequest::Resume`], renewing
+    /// the container's lease (the node's right to run it) doesn't thaw it.
     Hold,
     /// Freeze the container until [`ShimRequest::Resume`].
     Pause,
-    /// Undo [`ShimRequest::Hold`] and [`ShimRequest::Pause`].
+    /// Thaw the container unless its lease (the node's right to run it) has expired. Undoes
+    /// [`ShimRequest::Hold`] and [`ShimRequest::Pause`].
     Resume,
     /// Flush the frozen container's output to its log, and save incomplete lines next to the log.
     FlushOutput,
-    /// Set the time at which the lease expires and the container is frozen. A time in the past freezes it
-    /// immediately.
+    /// Set the time at which the container's lease (the node's right to run it) expires and the container is
+    /// frozen. A time in the past freezes it immediately.
     Lease {
-        /// The expiry time on the [`crate::boot_ms`] clock. `None` means no expiry.
+        /// When the container's lease expires, in milliseconds since boot ([`dray_linux::clock::boot_ms`]).
+        /// `None` means no expiry.
         until_ms: Option<u64>,
     },
-    /// Restore the container from its checkpoint, using the page store in the attached descriptors. The shim
-    /// replies immediately and reports progress through [`ShimEvent`]s.
+    /// Restore the container with CRIU, using the memory pages in the attached file descriptors. The
+    /// container's shim replies immediately and reports progress through [`ShimEvent`]s.
     Restore,
-    /// Hand this connection to the pager, which uses it to request pages from the agent
-    /// (`container_checkpoint::pager::supply`).
+    /// Hand this connection to the container's pager (userfaultfd handler), which uses it to request missing
+    /// memory pages from the agent (`container_checkpoint::pager::supply`).
     SupplyPages,
-    /// Reply to the hook at which CRIU is waiting.
+    /// Reply to the hook at which a CRIU restore is waiting.
     HookReply {
         hook: RestoreHook,
         /// Whether CRIU should continue the restore.
         proceed: bool,
     },
-    /// Shut down the shim. Rejected while the container has a process.
+    /// Shut down the container's shim. Rejected while the container has a process.
     Shutdown,
-    /// Kill all processes in the container, then shut down the shim.
+    /// Kill all processes in the container, then shut down the container's shim.
     Destroy,
 }
 
-/// The parameters that a shim needs to prepare a restore.
+/// The parameters that a container's shim needs to prepare a CRIU restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreParams {
     /// Path of the CRIU binary.
@@ -88,42 +90,43 @@ pub struct RestoreParams {
     pub log_dir: PathBuf,
     /// CRIU's log verbosity.
     pub log_level: CriuLogLevel,
-    /// How the container's open connections are handled on restore.
+    /// Whether the container's open TCP connections are kept or closed on restore.
     pub connections: TcpRestoreMode,
     /// How thoroughly the restored container is verified.
     pub verify: VerifyMode,
 }
 
-/// A shim's reply to a request.
+/// The reply of a container's shim to a request from the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "kebab-case")]
 pub(crate) enum ShimReply {
-    /// The request succeeded.
+    /// The container's shim carried out the request.
     Done {
         /// The container's state after the request.
         state: Box<ShimState>,
     },
-    /// The request was rejected or failed.
+    /// The container's shim rejected the request or failed to carry it out.
     Refused { refusal: Refusal },
 }
 
-/// Why a shim refused a request.
+/// Why a container's shim refused a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Refusal {
-    /// The container's phase doesn't allow the request.
+    /// The container's lifecycle phase doesn't allow the request.
     #[error("cannot {request}: {reason}")]
     Phase {
         /// The rejected operation, as a verb.
         request: String,
         reason: String,
     },
-    /// The container's command cannot run because of the workload or its image.
+    /// The container's command cannot run because of the workload or its container image.
     #[error("{message}")]
     Program {
         /// A user-facing message, for example `command not found in image: foo`.
         message: String,
-        /// 127 for a missing command, 126 for one that can't be executed, else 125.
+        /// The shell-style exit code: 127 for a missing command, 126 for one that can't be executed, else
+        /// 125.
         code: i32,
     },
     /// The request failed because of a problem on the node.
@@ -134,7 +137,7 @@ pub enum Refusal {
     },
 }
 
-/// A container event that the shim sends to its subscribers.
+/// An event that a container's shim sends to its subscribers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum ShimEvent {
@@ -142,14 +145,14 @@ pub enum ShimEvent {
     State { state: Box<ShimState> },
     /// The container has exited and its final state has been written.
     Exited { exit: ContainerExit },
-    /// The lease expired and the container is frozen.
+    /// The container's lease (the node's right to run it) expired, and the container is frozen.
     Fenced,
-    /// A new lease thawed the container.
+    /// The container's expired lease (the node's right to run it) was renewed, and the container is thawed.
     Unfenced,
-    /// CRIU is waiting at a hook for the agent's reply.
+    /// The CRIU restore is waiting at a hook for the agent's reply.
     Held {
         hook: RestoreHook,
-        /// The host PID of the restored init.
+        /// The host PID of the restored container's init process.
         pid: i32,
     },
     /// The restored container is running.
@@ -159,11 +162,11 @@ pub enum ShimEvent {
     },
     /// All memory pages of the restored container are loaded. This may arrive before [`ShimEvent::Restored`].
     PagesLoaded {
-        /// The number of pages loaded.
+        /// The number of memory pages loaded into the restored container.
         pages: u64,
         /// The number of page faults that the container waited for.
         faults: u64,
-        /// How long loading the pages took, in milliseconds.
+        /// How long loading the restored container's memory pages took, in milliseconds.
         ms: u64,
     },
     /// The restore failed. Only the container's directories remain.
@@ -173,28 +176,25 @@ pub enum ShimEvent {
     },
 }
 
-/// An error from a request to a shim.
+/// An error from a request to a container's shim.
 #[derive(Debug, Error)]
 pub enum RequestError {
-    /// The shim has exited: nothing is listening on its socket.
+    /// The container's shim has exited: nothing is listening on its socket.
     #[error("failed to connect to the shim of {instance}")]
     Connect {
-        /// The container whose shim it is.
         instance: InstanceId,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// Sending the request or receiving a valid reply failed. The shim may still be alive.
+    /// Sending the request to the container's shim or receiving a valid reply failed. The shim may still be
+    /// alive.
     #[error("failed to communicate with the shim of {instance}")]
     Transport {
-        /// The container whose shim it is.
         instance: InstanceId,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The shim rejected the request.
+    /// The container's shim rejected the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }

@@ -61,7 +61,7 @@ fn remove_contents(top: Level) -> Result<(), Errno> {
 /// A directory that is being emptied.
 struct Level {
     entries: Dir,
-    /// Device and inode.
+    /// The directory's device and inode numbers.
     identity: (u64, u64),
     /// The subdirectory currently being emptied.
     child: Option<CString>,
@@ -73,7 +73,8 @@ impl Level {
         Ok(Self { entries: Dir::new(directory)?, identity: (stat.st_dev, stat.st_ino), child: None })
     }
 
-    /// Removes entries until it reaches a non-empty subdirectory, which it opens and returns.
+    /// Removes this directory's entries until it reaches a non-empty subdirectory, which it opens and
+    /// returns.
     fn clear(&mut self) -> Result<Option<Self>, Errno> {
         if let Some(emptied) = self.child.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
@@ -92,7 +93,7 @@ impl Level {
         Ok(None)
     }
 
-    /// Removes an entry. Returns `false` if it is a non-empty directory.
+    /// Removes a directory entry. Returns `false` if it is a non-empty directory.
     fn remove_entry(&self, name: &CStr, kind: FileType) -> Result<bool, Errno> {
         let directory = self.entries.fd()?;
         // Some filesystems don't report entry types, so this may still be a directory.

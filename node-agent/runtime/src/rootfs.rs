@@ -1,8 +1,9 @@
 //! Creates a container's mounts from the host as detached mounts: overlayfs root, tmpfs, bind and cgroup
 //! mounts.
 //!
-//! Runs in the shim as host root and returns file descriptors. Init attaches them in its mount namespace, and
-//! a restore attaches them where CRIU expects them. No mount becomes visible on the host.
+//! Runs as host root in the shim (the container's parent process) and returns file descriptors. The
+//! container's init process attaches them in its mount namespace, and a restore attaches them where CRIU
+//! expects them. No mount becomes visible on the host.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -65,12 +66,13 @@ pub(crate) struct MountStep {
     pub action: MountAction,
 }
 
-/// How init sets up a mount.
+/// How the container's init process sets up a mount.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum MountAction {
-    /// Attach a detached mount that the shim has prepared.
+    /// Attach a detached mount that the shim (the container's parent process) has prepared.
     Attach(MountBacking),
-    /// Create a kernel filesystem, which init must do because it is tied to a namespace.
+    /// Create a kernel filesystem, such as procfs. The container's init process must do this itself, because
+    /// the filesystem is tied to one of its namespaces.
     Create {
         fs: KernelFs,
         /// `MOUNT_ATTR_*` flags.
@@ -79,7 +81,8 @@ pub(crate) enum MountAction {
     },
 }
 
-/// The ordered mount steps under the root, with one detached mount for each attach step.
+/// The ordered steps that set up the mounts under a container's root, with one detached mount for each
+/// [`MountAction::Attach`] step.
 #[derive(Debug, Default)]
 pub(crate) struct MountSteps {
     pub steps: Vec<MountStep>,
@@ -98,13 +101,13 @@ impl MountSteps {
 pub(crate) struct Rootfs {
     /// The overlayfs root.
     pub root: OwnedFd,
-    /// The mounts under the root.
+    /// The mounts under the container's root directory.
     pub submounts: MountSteps,
-    /// An empty read-only directory, used to mask directories.
+    /// An empty read-only directory, which is mounted over directories that the container must not see.
     pub empty: OwnedFd,
 }
 
-/// Prepares all mounts of `bundle`, idmapped to `userns`.
+/// Prepares all mounts of the container that `bundle` describes, idmapped to the user namespace `userns`.
 pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<Rootfs, RootfsError> {
     Ok(Rootfs {
         root: overlay(bundle, userns)?,
@@ -113,16 +116,16 @@ pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
     })
 }
 
-/// Prepares the mounts of a restore that must wait until all data has arrived: the overlay, whose upper
-/// directory is written until then, and the volumes.
+/// Prepares the mounts of a restored container that must wait until all its files have been received: the
+/// overlayfs root, whose upper directory is written until then, and the volumes.
 pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, MountSteps), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let userns = userns.as_ref().map(AsFd::as_fd);
     Ok((overlay(bundle, userns)?, prepare_steps(bundle, userns, MountPlan::is_volume)?))
 }
 
-/// Prepares the mounts of a restore that [`prepare_late`] does not cover, and the empty directory used for
-/// masking.
+/// Prepares the mounts of a restored container that [`prepare_late`] does not cover, and the empty directory
+/// that is mounted over masked paths.
 pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(MountSteps, OwnedFd), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let steps = prepare_steps(bundle, userns.as_ref().map(AsFd::as_fd), |plan| !plan.is_volume())?;
@@ -179,7 +182,7 @@ fn prepare_mount(
     Ok(())
 }
 
-/// Mounts the overlay of all layers, idmapped to `userns`.
+/// Mounts the overlayfs of the container image's layers and the writable layer, idmapped to `userns`.
 pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
     create_dir(&bundle.upper_dir(), 0o755)?;
     create_dir(&bundle.work_dir(), 0o700)?;

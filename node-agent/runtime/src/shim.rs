@@ -44,7 +44,7 @@ use timer::Timer;
 /// Maximum number of accepted connections that have not sent their request yet.
 const PEERS_MAX: usize = 32;
 
-/// A fatal error in the shim.
+/// A fatal error in the shim (a container's parent process).
 #[derive(Debug, Error)]
 pub(crate) enum ShimError {
     #[error("usage: shim --instance-dir DIR --run-dir DIR, with a listening socket as standard input")]
@@ -63,7 +63,7 @@ pub(crate) enum ShimError {
     },
 }
 
-/// The in-memory state of the shim's event loop.
+/// The in-memory state of the event loop of the shim (a container's parent process).
 struct Shim {
     dir: PathBuf,
     run_dir: PathBuf,
@@ -73,25 +73,25 @@ struct Shim {
     /// Accepted connections that have not sent their request yet.
     peers: Vec<Channel>,
     subscribers: Vec<Channel>,
-    /// Fires when the container's lease expires.
+    /// Fires when the container's lease (its time-limited right to run) expires.
     lease: Timer,
     /// Fires when the persisted exit state is due to be synced to disk.
     sync: Timer,
     unsynced: bool,
     /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
-    /// Blocks init until the container is started.
+    /// Keeps the container's init process from executing its command until the container is started.
     gate: Option<StartGate>,
     output: Option<ContainerIo>,
     /// A prepared restore that is waiting for its checkpoint data.
     prepared: Option<PendingRestore>,
     /// A pidfd of the CRIU process, while a restore is in progress.
     restoring: Option<OwnedFd>,
-    /// The agent's reply to the pending CRIU hook: whether to proceed.
+    /// The agent's answer to the CRIU hook that is waiting: whether the restore may proceed.
     restore_verdict: Option<bool>,
-    /// The state of lazy page loading after a restore.
+    /// The state of post-copy paging, which loads a restored container's memory on demand.
     paging: Paging,
-    /// Whether to exit the loop once the container's init is gone.
+    /// Whether to exit the event loop once the container's init process is gone.
     shutting_down: bool,
     /// Connections that requested the shutdown and get their reply when it completes.
     shutdown_waiters: Vec<Channel>,
@@ -111,7 +111,8 @@ enum PollEvent {
     CriuExit,
 }
 
-/// Entry point of the shim, which runs until it is shut down. `args` are the arguments after `shim`.
+/// Entry point of the shim (a container's parent process), which runs until it is shut down. `args` are the
+/// arguments after `shim`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
     match Shim::new(args).and_then(Shim::run_loop) {
         Ok(()) => ExitCode::SUCCESS,
@@ -189,8 +190,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Runs one iteration of the event loop. Also called inside restore hooks, so the shim stays responsive
-    /// while CRIU waits.
+    /// Runs one iteration of the shim's event loop. Also called while CRIU waits in a restore hook, so that
+    /// the shim keeps serving requests.
     fn poll_once(&mut self) -> Result<(), ShimError> {
         let ready = self.wait().map_err(failed("wait for events"))?;
         // Handle the highest index first, because handling a connection may remove it from its list.
@@ -260,7 +261,7 @@ impl Shim {
         if let Some(output) = &mut self.output
             && let Err(cause) = output.serve()
         {
-            log_error("failed to write the log", &cause);
+            log_error("failed to write the container's log", &cause);
         }
     }
 
@@ -269,7 +270,7 @@ impl Shim {
         let final_record = self.state.phase == ContainerPhase::Exited;
         let dir = if final_record { &self.dir } else { &self.run_dir };
         if let Err(error) = write_state(dir, &self.state) {
-            log_error("failed to persist the state", &error);
+            log_error("failed to persist the container's state", &error);
         }
     }
 
@@ -301,8 +302,8 @@ fn detach() -> io::Result<OwnedFd> {
     Ok(listener)
 }
 
-/// Raises the shim's soft `RLIMIT_NOFILE`, because the pager holds one descriptor per process with missing
-/// pages. Containers get their own limits.
+/// Raises the shim's soft `RLIMIT_NOFILE`, because the pager (userfaultfd handler) holds one descriptor per
+/// restored process that still lacks memory pages. Containers get their own limits.
 fn raise_nofile_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));

@@ -1,4 +1,4 @@
-//! Builds an OCI runtime spec from an image configuration and a workload's overrides.
+//! Builds an OCI runtime spec from a container image's configuration and a workload's overrides.
 
 use crate::cgroup::{CgroupLimits, DEFAULT_PIDS_LIMIT};
 use std::path::{Path, PathBuf};
@@ -22,14 +22,14 @@ pub(crate) const STDIN_ANNOTATION: &str = "dray.stdin";
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A workload's overrides of its image's defaults. Fields that are `None` or empty have no effect.
+/// A workload's overrides of its container image's defaults. Fields that are `None` or empty have no effect.
 #[derive(Debug, Clone, Default)]
 pub struct SpecOverrides {
-    /// Replaces the image's entrypoint and discards the image's arguments.
+    /// Replaces the container image's entrypoint and discards the image's arguments.
     pub entrypoint: Option<Vec<String>>,
-    /// Replaces the image's arguments.
+    /// Replaces the container image's arguments (`CMD`).
     pub args: Option<Vec<String>>,
-    /// Environment variables (`NAME=value`) that extend or override the image's.
+    /// Environment variables (`NAME=value`) that extend or override those of the container image.
     pub env: Vec<String>,
     pub cwd: Option<PathBuf>,
     /// Keeps stdin open for attached clients.

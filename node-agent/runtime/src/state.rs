@@ -1,4 +1,4 @@
-//! The container state that the shim persists in `state.json`.
+//! The container state that the shim (the container's parent process) persists in `state.json`.
 //!
 //! Only the shim writes the file, always replacing it atomically. While the container is alive, the file is
 //! in the run directory, since it is meaningless after a reboot. The final state, with the exit status, is
@@ -29,13 +29,14 @@ pub const STATE_FILE: &str = "state.json";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainerPhase {
-    /// The shim is running but has not created the container yet.
+    /// The shim (the container's parent process) is running but has not created the container yet.
     Empty,
-    /// The namespaces exist and init is waiting for the start request.
+    /// The container's namespaces exist, and its init process is waiting for the request to start.
     Created,
     /// The container's command is running.
     Running,
-    /// The cgroup, mounts and CRIU are ready and waiting for checkpoint data.
+    /// A restore is prepared: the cgroup, the mounts and the CRIU process are ready and waiting for
+    /// checkpoint data.
     Prepared,
     /// CRIU is restoring the container or waiting at a hook.
     Restoring,
@@ -49,7 +50,7 @@ pub struct ContainerExit {
     /// The exit code, or 128 + the signal number if init was killed, as in a shell. 126 or 127 if the command
     /// could not be executed.
     pub code: i32,
-    /// The signal that killed init.
+    /// The signal that killed the container's init process.
     pub signal: Option<i32>,
     /// Whether the OOM killer killed a process in the container.
     pub oom: bool,
@@ -78,8 +79,8 @@ pub struct ExternalMount {
     /// The mount point inside the container.
     pub path: PathBuf,
     pub backing: MountBacking,
-    /// The mount's staging path in the shim's mount namespace, valid until the restore starts. Access it
-    /// through `/proc/<shim>/root`.
+    /// The path in the shim's mount namespace at which the mount is attached for CRIU, valid until the
+    /// restore starts. Access it through `/proc/<shim>/root`.
     pub staged: Option<PathBuf>,
 }
 
@@ -87,14 +88,15 @@ pub struct ExternalMount {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestoreHook {
-    /// Only init exists, in its namespaces and cgroup. The agent now connects the network namespace.
+    /// CRIU has created only the container's init process, in its namespaces and cgroup. The agent now
+    /// connects the network namespace.
     SetupNamespaces,
     /// All processes are restored, verified and frozen, and none has run. This is the last chance to abort.
     /// CRIU calls this hook `post-resume`.
     PostRestore,
 }
 
-/// What backs an external mount.
+/// What backs a mount that is created outside the container, which CRIU treats as external.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MountBacking {
@@ -104,9 +106,9 @@ pub enum MountBacking {
     Devices,
     /// A bind mount of a host file or directory.
     Bind,
-    /// `/dev/null`, masking a file.
+    /// `/dev/null`, mounted over a file to hide it from the container.
     NullFile,
-    /// An empty directory, masking a directory.
+    /// An empty directory, mounted over a directory to hide it from the container.
     EmptyDir,
 }
 
@@ -124,10 +126,10 @@ pub struct ShimState {
     pub externals: Vec<ExternalMount>,
     /// Whether the container is frozen because its lease has expired.
     pub fenced: bool,
-    /// Whether the agent controls the freezer ([`crate::Container::hold`]). While set, the shim never thaws
-    /// the container.
+    /// Whether the agent controls the container's cgroup freezer ([`crate::Container::hold`]). While set, the
+    /// shim never thaws the container.
     pub paused: bool,
-    /// The hook at which CRIU is waiting for the agent's reply.
+    /// The restore hook at which CRIU is waiting for the agent's reply.
     pub held: Option<RestoreHook>,
     /// Whether a restored container is still loading memory pages. It may run meanwhile, but cannot be
     /// migrated again.
@@ -143,7 +145,7 @@ pub struct ShimState {
 }
 
 impl ShimState {
-    /// Creates the initial state of a new shim.
+    /// Creates the initial container state of a new shim (a container's parent process).
     #[must_use]
     pub fn new(instance: InstanceId, shim: ProcessId) -> Self {
         Self {
@@ -180,7 +182,7 @@ pub enum StateError {
         #[source]
         cause: serde_json::Error,
     },
-    /// Replacing or syncing the file failed.
+    /// Replacing or syncing the container's state file failed.
     #[error("failed to write {path}")]
     Write {
         path: PathBuf,
@@ -189,8 +191,8 @@ pub enum StateError {
     },
 }
 
-/// Reads an instance's persisted state, preferring the final state over the one in the run directory. `None`
-/// if neither exists.
+/// Reads a container's persisted state, preferring the final state in `instance_dir` over the one in
+/// `run_dir`. `None` if neither exists.
 pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<ShimState>, StateError> {
     for path in [instance_dir, run_dir].map(|dir| dir.join(STATE_FILE)) {
         match fs::read(&path) {
@@ -205,7 +207,7 @@ pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<S
     Ok(None)
 }
 
-/// Atomically replaces the state file in `dir`.
+/// Atomically replaces the container's state file in `dir`.
 pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), StateError> {
     let bytes = serde_json::to_vec(state)
         .unwrap_or_else(|cause| unreachable!("state is always serializable: {cause}"));
@@ -213,7 +215,7 @@ pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), StateErro
     replace_file(&path, &bytes).map_err(|cause| StateError::Write { path, cause })
 }
 
-/// Syncs the state file in `dir` to disk, so that it survives a power loss.
+/// Syncs the container's state file in `dir` to disk, so that it survives a power loss.
 pub(crate) fn sync_state(dir: &Path) -> Result<(), StateError> {
     let path = dir.join(STATE_FILE);
     let sync = || {

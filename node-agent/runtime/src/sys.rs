@@ -117,8 +117,8 @@ pub(crate) fn default_signal_actions() {
     }
 }
 
-/// Installs a no-op handler for a signal. `SIG_IGN` would be inherited by children, and CRIU would then wait
-/// forever for a helper that it has sent SIGTERM.
+/// Installs a no-op handler, so that a signal does not kill this process. `SIG_IGN` would be inherited by
+/// children, and CRIU would then wait forever for a helper that ignores its SIGTERM.
 pub(crate) fn survive_signal(number: i32) {
     extern "C" fn nothing(_number: libc::c_int) {}
     let nothing: extern "C" fn(libc::c_int) = nothing;
@@ -134,7 +134,7 @@ pub(crate) struct MountAttr {
     pub set: u64,
     /// `MOUNT_ATTR_*` to clear.
     pub clear: u64,
-    /// New propagation type.
+    /// The mount's new propagation type, such as `MS_PRIVATE`.
     pub propagation: u64,
     /// A user namespace's fd, with `MOUNT_ATTR_IDMAP`.
     pub userns_fd: u64,

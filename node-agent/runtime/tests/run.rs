@@ -143,7 +143,8 @@ fn image_cannot_redirect_a_seeded_executable() {
     let node = Node::new();
     std::os::unix::fs::symlink("/bin/sh", node.image().join("init")).expect("symlink");
     let mut bundle = node.script("redirected@1", "true");
-    bundle.files = vec![SeedFile { path: "/init".into(), content: SeedContent::Executable("/bin/true".into()) }];
+    bundle.files =
+        vec![SeedFile { path: "/init".into(), content: SeedContent::Executable("/bin/true".into()) }];
     let error = node.runtime.create(&bundle).map(drop).expect_err("the symlink must not be followed");
     assert!(format!("{error:?}").contains("/init"), "{error:?}");
 }

@@ -8,20 +8,23 @@ use fastcdc::v2020::FastCDC;
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
 
-/// Size of a memory block, in bytes.
+/// Size of the blocks into which checkpointed memory is split for deduplication, in bytes.
 const MEMORY_BLOCK_BYTES: usize = 4096;
-/// Minimum, average and maximum size of an archive block, in bytes.
+/// Minimum, average and maximum size of the blocks into which a checkpoint's file archives are split for
+/// deduplication, in bytes.
 const ARCHIVE_BLOCK_BYTES: (usize, usize, usize) = (4 << 10, 16 << 10, 64 << 10);
 
-/// Content hash that identifies a block: the first half of its SHA-256.
+/// Content hash that identifies a block of checkpoint data: the first half of its SHA-256.
 pub(super) type BlockHash = [u8; 16];
 
-/// Location of a block in a checkpoint chain.
+/// Location of a data block in a checkpoint chain (an incremental checkpoint and the checkpoints that it
+/// builds on).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockLocation {
-    /// Position of the file in the chain: 0 is the checkpoint's own file, 1 is its base, and so on.
+    /// Which checkpoint file holds the block: 0 is the checkpoint's own file, 1 is its base (the checkpoint
+    /// that it builds on), and so on.
     pub(super) depth: u32,
-    /// Index of the block within its file.
+    /// Index of the data block within its checkpoint file.
     pub(super) number: u32,
 }
 
@@ -53,7 +56,7 @@ pub(super) fn hash(block: &[u8]) -> BlockHash {
 /// Deduplication index: the blocks that a new checkpoint can reference instead of storing them again.
 #[derive(Debug, Default)]
 pub(super) struct BlockIndex {
-    /// Blocks referenced by the base checkpoint.
+    /// Data blocks referenced by the base checkpoint, which the new incremental checkpoint builds on.
     base: BTreeMap<BlockHash, BlockLocation>,
     /// Blocks referenced by the new checkpoint so far.
     used: BTreeMap<BlockHash, BlockLocation>,
@@ -69,7 +72,8 @@ impl BlockIndex {
         BlockIndex { base: index.into_iter().map(down).collect(), used: BTreeMap::new() }
     }
 
-    /// Looks up an already stored block and marks it as used.
+    /// Looks up a data block that is already stored in this checkpoint or its bases, and marks it as used by
+    /// the new checkpoint.
     pub(super) fn find(&mut self, hash: &BlockHash) -> Option<BlockLocation> {
         if let Some(place) = self.used.get(hash) {
             return Some(*place);
@@ -79,7 +83,7 @@ impl BlockIndex {
         Some(place)
     }
 
-    /// Records a newly stored block.
+    /// Records the location of a data block that has just been written to the new checkpoint.
     pub(super) fn add(&mut self, hash: BlockHash, place: BlockLocation) {
         self.used.insert(hash, place);
     }
@@ -104,8 +108,8 @@ pub(super) fn encode_runs(places: impl IntoIterator<Item = BlockLocation>) -> Ve
     runs
 }
 
-/// Expands runs into block locations. The run lengths are untrusted, so the caller must limit how many items
-/// it takes.
+/// Expands runs of consecutive checkpoint blocks into one location per block. The run lengths are untrusted,
+/// so the caller must limit how many items it takes.
 pub(super) fn decode_runs(runs: &[BlockRun]) -> impl Iterator<Item = BlockLocation> {
     runs.iter().flat_map(|run| {
         (0..run.count).map(|nth| BlockLocation { depth: run.depth, number: run.first.saturating_add(nth) })

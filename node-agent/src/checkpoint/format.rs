@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
 
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
-/// The format version that this agent writes, and the only one that it reads.
+/// The checkpoint file format version that this agent writes, and the only one that it reads.
 pub(super) const VERSION: u32 = 4;
-/// Maximum content size of a section, in bytes.
+/// Maximum content size of a section of a checkpoint file, in bytes.
 pub(super) const SECTION_MAX: usize = 64 << 20;
-/// Maximum uncompressed size of the blocks in one section, in bytes.
+/// Maximum uncompressed size of the data blocks in one section of a checkpoint file, in bytes.
 pub(super) const BLOCKS_MAX: usize = 4 << 20;
 /// The fastest positive zstd compression level.
 pub(super) const ZSTD_LEVEL: i32 = 1;
@@ -28,16 +28,17 @@ pub(super) const ZSTD_LEVEL: i32 = 1;
 /// The type of a section in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SectionKind {
-    /// The [`Header`], as JSON. Always the first section.
+    /// The [`CheckpointHeader`], as JSON. Always the first section of a checkpoint file.
     Header,
     /// Data blocks: `count u32 | length u32 of each block | concatenated blocks, zstd-compressed`.
     Blocks,
-    /// The migration stream to replay, in order: length-delimited `CheckpointEntry` messages,
-    /// zstd-compressed.
+    /// The migration stream that a restore replays, in order, with block references in place of the data:
+    /// length-delimited `CheckpointEntry` messages, zstd-compressed.
     Recipe,
-    /// Part of the index of blocks that the recipe references: a `CheckpointIndex` message, zstd-compressed.
+    /// Part of the index of all data blocks that the checkpoint references: a `CheckpointIndex` message,
+    /// zstd-compressed.
     Index,
-    /// The [`Trailer`], as JSON. Always the last section.
+    /// The [`CheckpointTrailer`], as JSON. Always the last section of a checkpoint file.
     Trailer,
 }
 
@@ -73,16 +74,16 @@ pub(crate) struct CheckpointHeader {
     pub(crate) name: CheckpointName,
     /// The checkpointed task.
     pub(crate) subject: CheckpointSubject,
-    /// Host UID of the container's root user on the node that wrote the file, and the start of the
+    /// Host UID of the container's root user on the node that wrote the checkpoint, and the start of the
     /// container's ID range.
     pub(crate) first_id: u32,
     /// Digest of the base checkpoint's file, if this checkpoint is incremental.
     pub(crate) base_digest: Option<String>,
-    /// Requirements for the restoring node: a serialized `Demand`.
+    /// Requirements for the restoring node: a serialized `TaskDemand`.
     pub(crate) needs: serde_json::Value,
-    /// Capabilities of the node that wrote the file. The restoring node must have them too.
+    /// Capabilities of the node that wrote the checkpoint. The restoring node must have them too.
     pub(crate) capabilities: Capabilities,
-    /// Version of the agent that wrote the file.
+    /// Version of the agent that wrote the checkpoint file.
     pub(crate) written_by: String,
 }
 
@@ -96,7 +97,7 @@ pub(crate) struct CheckpointTrailer {
     pub(crate) stats: CheckpointStats,
 }
 
-/// Writes the magic bytes and the format version.
+/// Writes a checkpoint file's magic bytes and format version.
 pub(super) fn write_preamble(out: &mut impl Write) -> std::io::Result<()> {
     out.write_all(MAGIC)?;
     out.write_all(&VERSION.to_le_bytes())
@@ -105,7 +106,7 @@ pub(super) fn write_preamble(out: &mut impl Write) -> std::io::Result<()> {
 /// Reads the magic bytes and the format version. Fails if the file is not a supported checkpoint.
 pub(super) fn read_preamble(from: &mut impl Read) -> Result<()> {
     let (mut magic, mut version) = ([0; 8], [0; 4]);
-    from.read_exact(&mut magic).context("failed to read the file signature")?;
+    from.read_exact(&mut magic).context("failed to read the magic bytes of the checkpoint file")?;
     ensure!(&magic == MAGIC, "not a Dray checkpoint file");
     from.read_exact(&mut version)?;
     let version = u32::from_le_bytes(version);
@@ -131,7 +132,7 @@ pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[
     written.context("failed to write the checkpoint file")
 }
 
-/// Reads the next section and verifies its checksum. Returns `None` at end of file.
+/// Reads the next section of a checkpoint file and verifies its checksum. Returns `None` at end of file.
 pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
     let mut head = [0; 9];
     match from.read(&mut head[..1])? {
@@ -158,17 +159,18 @@ fn checksum(kind: SectionKind, length: u32, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Parses a block section. Returns the block lengths and the offset of the compressed data.
+/// Parses a checkpoint file's section of data blocks. Returns the block lengths and the offset of the
+/// compressed data.
 pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
     let number = |at: usize| -> Result<u32> {
-        let bytes = content.get(at..at + 4).context("block section is truncated")?;
+        let bytes = content.get(at..at + 4).context("checkpoint file's block section is truncated")?;
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let count = number(0)? as usize;
-    ensure!(count <= BLOCKS_MAX, "block section has too many blocks ({count})");
+    ensure!(count <= BLOCKS_MAX, "checkpoint file's block section has too many blocks ({count})");
     let lengths = (0..count).map(|nth| number(4 + 4 * nth)).collect::<Result<Vec<u32>>>()?;
-    ensure!(!lengths.contains(&0), "block section contains an empty block");
+    ensure!(!lengths.contains(&0), "checkpoint file's block section contains an empty block");
     let total: u64 = lengths.iter().map(|length| u64::from(*length)).sum();
-    ensure!(total <= BLOCKS_MAX as u64, "block section of {total} bytes exceeds the size limit");
+    ensure!(total <= BLOCKS_MAX as u64, "checkpoint block section of {total} bytes exceeds the size limit");
     Ok((lengths, 4 + 4 * count))
 }

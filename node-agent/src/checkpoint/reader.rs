@@ -1,4 +1,4 @@
-//! Reads a checkpoint file and its chain of base files.
+//! Reads a checkpoint file and, if it is incremental, the chain of base checkpoint files that it builds on.
 
 use super::blocks::{BlockHash, BlockLocation, decode_runs};
 use super::format::{
@@ -18,35 +18,35 @@ use std::io::{BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Number of decompressed block sections to cache: 16 MiB at the usual section size.
+/// Number of a checkpoint's decompressed data sections to cache: 16 MiB at the usual section size.
 const CACHED_SECTIONS: usize = 16;
 
-/// One validated file of a checkpoint chain.
+/// One validated file of a checkpoint chain (a checkpoint and the earlier ones that it builds on).
 #[derive(Debug)]
 struct ChainFile {
     path: PathBuf,
     file: BufReader<File>,
     header: CheckpointHeader,
     trailer: CheckpointTrailer,
-    /// File offset of each block section, and the number of its first block.
+    /// File offset of each section that holds data blocks, and the number of its first block.
     sections: Vec<(u64, u32)>,
     blocks: u32,
     recipes: Vec<u64>,
     indexes: Vec<u64>,
 }
 
-/// A checkpoint file together with all its base files.
+/// A checkpoint file together with the files of all base checkpoints that it builds on.
 #[derive(Debug)]
 pub(crate) struct CheckpointChain {
-    /// The checkpoint's own file first, then its base's, and so on.
+    /// The checkpoint's own file first, then that of the checkpoint that it builds on, and so on.
     files: Vec<ChainFile>,
     cache: VecDeque<((usize, u64), Arc<DecodedSection>)>,
 }
 
-/// The decompressed blocks of one section.
+/// The decompressed data blocks of one section of a checkpoint file.
 #[derive(Debug)]
 struct DecodedSection {
-    /// Start offset of each block, followed by the end offset of the last block.
+    /// Start offset of each data block in `bytes`, followed by the end offset of the last block.
     starts: Vec<usize>,
     bytes: Bytes,
 }
@@ -66,14 +66,16 @@ impl ChainFile {
         loop {
             let at = file.stream_position()?;
             let Some((kind, content)) = read_section(&mut file)? else { break };
-            ensure!(trailer.is_none(), "unexpected data after the trailer");
+            ensure!(trailer.is_none(), "unexpected data after the checkpoint file's trailer");
             ensure!(
                 header.is_some() == (kind != SectionKind::Header),
-                "header must be the first section and appear only once"
+                "checkpoint header must be the first section and appear only once"
             );
             match kind {
                 SectionKind::Header => {
-                    header = Some(serde_json::from_slice(&content).context("failed to parse the header")?)
+                    header = Some(
+                        serde_json::from_slice(&content).context("failed to parse the checkpoint header")?,
+                    )
                 }
                 SectionKind::Blocks => {
                     sections.push((at, blocks));
@@ -83,7 +85,9 @@ impl ChainFile {
                 SectionKind::Recipe => recipes.push(at),
                 SectionKind::Index => indexes.push(at),
                 SectionKind::Trailer => {
-                    trailer = Some(serde_json::from_slice(&content).context("failed to parse the trailer")?);
+                    trailer = Some(
+                        serde_json::from_slice(&content).context("failed to parse the checkpoint trailer")?,
+                    );
                 }
             }
         }
@@ -100,13 +104,13 @@ impl ChainFile {
             .with_context(|| format!("{} changed while it was being read", self.path.display()))
     }
 
-    /// Returns the file offset of the section that contains a block, and the block's index within that
-    /// section.
+    /// Returns the offset of the checkpoint file's section that contains data block `number`, and the block's
+    /// index within that section.
     fn find(&self, number: u32) -> Result<(u64, usize)> {
         ensure!(number < self.blocks, "{} has no block {number}", self.path.display());
         let after = self.sections.partition_point(|(_, first)| *first <= number);
         let (at, first) =
-            self.sections.get(after.wrapping_sub(1)).context("block not found in any section")?;
+            self.sections.get(after.wrapping_sub(1)).context("checkpoint block not found in any section")?;
         Ok((*at, (number - first) as usize))
     }
 }
@@ -159,7 +163,8 @@ impl CheckpointChain {
         Ok(())
     }
 
-    /// Rebuilds a message by reading its payload from the blocks that the entry references.
+    /// Rebuilds a migration message from its checkpoint entry, reading the payload from the data blocks that
+    /// the entry references.
     fn rebuild_request(&mut self, entry: CheckpointEntry) -> Result<MigrateRequest> {
         let mut request = entry.request.context("checkpoint entry has no request")?;
         let mut data = Vec::new();
@@ -177,7 +182,10 @@ impl CheckpointChain {
 
     fn block(&mut self, place: BlockLocation) -> Result<Bytes> {
         let depth = place.depth as usize;
-        let volume = self.files.get(depth).context("block refers to a base file that is not in the chain")?;
+        let volume = self
+            .files
+            .get(depth)
+            .context("checkpoint block refers to a base checkpoint that is not in the chain")?;
         let (at, nth) = volume.find(place.number)?;
         let unpacked = self.decoded_section(depth, at)?;
         match unpacked.starts.get(nth..nth + 2) {
@@ -200,7 +208,7 @@ impl CheckpointChain {
         let bytes = Bytes::from(decompress(&content[from..], BLOCKS_MAX)?);
         ensure!(
             starts.last() == Some(&bytes.len()),
-            "block lengths do not match the size of the decompressed section"
+            "checkpoint block lengths do not match the size of the decompressed section"
         );
         let unpacked = Arc::new(DecodedSection { starts, bytes });
         self.cache.push_front((key, unpacked.clone()));

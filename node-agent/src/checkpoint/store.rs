@@ -18,7 +18,7 @@ use std::sync::{Mutex, PoisonError};
 
 /// Extension of complete checkpoint files.
 const CHECKPOINT_EXTENSION: &str = "dray";
-/// Extension of files that are still being written.
+/// Extension of checkpoint files that are still being written.
 const TEMP_EXTENSION: &str = "new";
 /// Extension of the file that holds a checkpoint's digest.
 const DIGEST_EXTENSION: &str = "sha256";
@@ -28,7 +28,7 @@ const DIGEST_EXTENSION: &str = "sha256";
 pub(crate) struct CheckpointStore {
     dir: PathBuf,
     next: AtomicU64,
-    /// Held while a file is renamed to its final name.
+    /// Held while a checkpoint file is renamed to its final name.
     rename_lock: Mutex<()>,
 }
 
@@ -50,7 +50,8 @@ impl Drop for TempCheckpoint {
 }
 
 impl CheckpointStore {
-    /// Opens or creates the store directory, and removes incomplete files left by a previous agent process.
+    /// Opens or creates the checkpoint directory, and removes incomplete files left by a previous agent
+    /// process.
     pub(crate) fn open(dir: PathBuf) -> Result<CheckpointStore> {
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         made.with_context(|| format!("failed to create {}", dir.display()))?;
@@ -81,14 +82,14 @@ impl CheckpointStore {
         )
     }
 
-    /// Renames a complete file to its final name, replacing any existing checkpoint. `file` describes the new
-    /// file.
+    /// Renames a complete checkpoint file to its final name, replacing any existing checkpoint. `file`
+    /// describes the new file.
     pub(crate) fn commit(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
         let _turn = self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.put(path, name, file).with_context(|| format!("failed to store {}", self.path(name).display()))
     }
 
-    /// Renames a complete file to its final name. Fails if the checkpoint already exists.
+    /// Renames a complete checkpoint file to its final name. Fails if the checkpoint already exists.
     pub(crate) fn commit_new(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
         let _turn = self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner);
         ensure!(!self.path(name).exists(), "checkpoint {name} already exists on this node");

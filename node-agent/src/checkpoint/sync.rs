@@ -1,4 +1,5 @@
-//! Syncs the checkpoint store with this node's assignment: fetches missing files and removes unassigned ones.
+//! Syncs this node's checkpoint files with its assignment (desired state): fetches missing files and removes
+//! unassigned ones.
 
 use super::Checkpoints;
 use super::store::{CheckpointStore, TempCheckpoint, create, describe};
@@ -15,10 +16,11 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Delay before a failed fetch or removal is retried.
+/// Delay before a failed download or removal of a checkpoint file is retried.
 const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Fetches and removes checkpoint files to match the assignment. Runs until the agent exits.
+/// Fetches and removes checkpoint files to match the node's assignment (desired state). Runs until the agent
+/// exits.
 pub(crate) async fn sync_store(checkpoints: Checkpoints) {
     let mut assignment = checkpoints.node.watch_assignment();
     loop {
@@ -42,8 +44,8 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
     }
 }
 
-/// Scans the checkpoint store and publishes the file list for the leader. Must run before the first session,
-/// which starts by reporting all files on this node.
+/// Lists this node's checkpoint files and publishes the list for reporting to the leader. Must run before the
+/// agent first connects to the leader, because it then reports all files on this node.
 pub(crate) async fn scan_store(checkpoints: &Checkpoints) -> Result<()> {
     let kept = checkpoints.blocking(CheckpointStore::list).await;
     publish(&checkpoints.digests, kept.context("failed to list checkpoints")?);

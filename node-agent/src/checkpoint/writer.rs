@@ -15,11 +15,12 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// Target size of a block section, in bytes. Blocks are never split, so a section may be slightly larger.
+/// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so a section
+/// may be slightly larger.
 const BLOCKS_BYTES: usize = 1 << 20;
-/// Target size of a recipe section, in bytes.
+/// Target size of a checkpoint file's recipe section (the migration messages to replay), in bytes.
 const RECIPE_BYTES: usize = 256 << 10;
-/// Number of blocks per index section. Their hashes take 1 MiB.
+/// Number of data blocks per index section of a checkpoint file. Their hashes take 1 MiB.
 pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
 /// Writer of a checkpoint file.
@@ -35,8 +36,8 @@ pub(crate) struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Creates a checkpoint file at `path`, which must not exist. With a base, only blocks that the base
-    /// lacks are stored.
+    /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the file is
+    /// incremental: only data blocks that the base lacks are stored.
     pub(crate) fn create(
         path: &Path,
         header: &CheckpointHeader,
@@ -60,7 +61,7 @@ impl CheckpointWriter {
         })
     }
 
-    /// Appends a message of the migration stream. The payload must be uncompressed.
+    /// Appends a message of the migration stream to the checkpoint. The payload must be uncompressed.
     pub(crate) fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => {
@@ -131,7 +132,7 @@ impl CheckpointWriter {
 
     fn flush_recipe(&mut self) -> Result<()> {
         let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL)
-            .context("failed to compress the checkpoint recipe")?;
+            .context("failed to compress the checkpoint's list of migration messages")?;
         self.recipe.clear();
         write_section(&mut self.file, SectionKind::Recipe, &content)
     }
@@ -149,7 +150,7 @@ impl CheckpointWriter {
         self.content_bytes
     }
 
-    /// Writes the remaining sections and syncs the file to disk.
+    /// Writes the checkpoint file's remaining sections and syncs it to disk.
     pub(crate) fn finish(mut self, trailer: &CheckpointTrailer) -> Result<()> {
         self.flush_blocks()?;
         self.flush_recipe()?;

@@ -1,4 +1,4 @@
-//! Resolves cluster DNS names from the catalog. Does no I/O.
+//! Resolves cluster DNS names from the catalog of workloads and their tasks. Does no I/O.
 
 use dray_model::catalog::{Catalog, Service};
 use dray_model::ids::{TaskId, WorkloadName};
@@ -19,7 +19,7 @@ pub(super) struct ClusterRanges {
     pub(super) services: Ipv4Net,
 }
 
-/// The result of resolving a DNS name against the catalog.
+/// The result of resolving a DNS name against the catalog of workloads and their tasks.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Answer {
     /// The name exists. The list is empty if it has no record of the queried type.
@@ -30,7 +30,8 @@ pub(super) enum Answer {
     Forward,
 }
 
-/// Resolves a DNS query against the catalog. `name` is fully qualified, with a trailing dot.
+/// Resolves a DNS query against the catalog of workloads and their tasks. `name` is fully qualified, with a
+/// trailing dot.
 pub(super) fn answer(catalog: &Catalog, ranges: &ClusterRanges, name: &str, kind: RecordType) -> Answer {
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
     match labels.as_slice() {
@@ -56,7 +57,7 @@ pub(super) fn answer(catalog: &Catalog, ranges: &ClusterRanges, name: &str, kind
     }
 }
 
-/// Resolves a name in the querying task's `hostAliases`. `meaning` is the alias target: an IP address,
+/// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an IP address,
 /// workload or task.
 ///
 /// Applications from Compose files bind to their own name, so an alias for the task's own workload resolves

@@ -176,7 +176,7 @@ impl Upstreams {
     }
 }
 
-/// Converts a name to a relative one, so that the node's search domains are tried.
+/// Converts a fully qualified DNS name to a relative one, so that the node's search domains are tried.
 fn relative(name: &Name) -> Name {
     let mut name = name.clone();
     name.set_fqdn(false);

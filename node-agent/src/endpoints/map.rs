@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-/// An address is unsubscribed after nothing has been sent to it for this long.
+/// The node stops tracking the location of a remote IP address after nothing has been sent to it for this
+/// long.
 const ENDPOINT_IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The location of an overlay IP address.
@@ -25,7 +26,8 @@ pub(super) enum Location {
     Remote(Ipv4Addr),
 }
 
-/// A location reported by a scheduler: the node's underlay address, as of a Raft log index.
+/// Where a scheduler reported an overlay IP address to be: the hosting node's underlay address, as of a Raft
+/// log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ReportedLocation {
     node: Ipv4Addr,
@@ -37,12 +39,14 @@ struct ReportedLocation {
 pub(super) struct EndpointMap {
     /// This node's underlay address.
     here: Ipv4Addr,
-    /// Locations from the current assignment.
+    /// The hosting node of each overlay IP address that this node's current assignment (desired state)
+    /// mentions.
     assigned: BTreeMap<Ipv4Addr, Ipv4Addr>,
     generation: u64,
-    /// Subscribed addresses, with `None` until a scheduler has reported the location.
+    /// The overlay IP addresses whose locations this node subscribes to, with `None` until a scheduler has
+    /// reported the hosting node.
     followed: BTreeMap<Ipv4Addr, Option<ReportedLocation>>,
-    /// Subscription changes not yet sent to a scheduler.
+    /// Addresses to subscribe to or unsubscribe from that have not been sent to a scheduler yet.
     unsent: EndpointSubscription,
 }
 
@@ -60,7 +64,8 @@ impl EndpointMap {
         }
     }
 
-    /// Looks up an address. If the assignment and a scheduler both locate it, the higher log index wins.
+    /// Looks up which node hosts an overlay IP address. If both the node's assignment and a scheduler's
+    /// update locate it, the one with the higher Raft log index wins.
     pub(super) fn find(&self, address: Ipv4Addr) -> Location {
         let reported = self.followed.get(&address).copied().flatten();
         let node = match (self.assigned.get(&address), reported) {
@@ -72,7 +77,8 @@ impl EndpointMap {
         if node == self.here { Location::Local } else { Location::Remote(node) }
     }
 
-    /// Returns the complete subscription for a new scheduler connection, and clears the pending changes.
+    /// Returns all subscribed addresses, to send on a new scheduler connection, and clears the unsent
+    /// subscription changes.
     pub(super) fn full_subscription(&mut self) -> EndpointSubscription {
         self.unsent = EndpointSubscription::default();
         EndpointSubscription {
@@ -86,7 +92,7 @@ impl EndpointMap {
         std::mem::take(&mut self.unsent)
     }
 
-    /// Subscribes to an address, unless it is already subscribed.
+    /// Subscribes to location updates for an overlay IP address, unless it is already subscribed.
     pub(super) fn subscribe(&mut self, address: Ipv4Addr) {
         self.followed.entry(address).or_insert_with(|| {
             self.unsent.subscribe.insert(address);
@@ -94,7 +100,7 @@ impl EndpointMap {
         });
     }
 
-    /// Unsubscribes from an address.
+    /// Unsubscribes from location updates for an overlay IP address.
     pub(super) fn unsubscribe(&mut self, address: Ipv4Addr) {
         if self.followed.remove(&address).is_some() {
             self.unsent.subscribe.remove(&address);
@@ -102,7 +108,8 @@ impl EndpointMap {
         }
     }
 
-    /// Applies a new assignment. Returns the addresses that it adds, relocates or drops.
+    /// Applies the endpoint locations in the node's new assignment (desired state). Returns the addresses
+    /// that it adds, relocates or drops.
     ///
     /// An address dropped from the assignment is subscribed to, because its migration is over and local tasks
     /// may still be talking to it. It keeps its last location until a scheduler reports a newer one. A
@@ -131,13 +138,14 @@ impl EndpointMap {
         self.assigned.iter().filter(is_new).map(|(address, _)| address).chain(gone).copied().collect()
     }
 
-    /// Resets the stored log indexes, so that any scheduler's update replaces the cached locations.
+    /// Resets the Raft log indexes of the cached endpoint locations, so that any scheduler's update replaces
+    /// them.
     pub(super) fn forget_indexes(&mut self) {
         self.followed.values_mut().flatten().for_each(|reported| reported.index = 0);
     }
 
-    /// Applies a scheduler's update. Addresses that are unused or local are unsubscribed, and the next lookup
-    /// subscribes again.
+    /// Applies a scheduler's update of endpoint locations. Addresses that are unused or on this node are
+    /// unsubscribed, and the next lookup subscribes again.
     pub(super) fn apply_update(&mut self, places: &EndpointUpdate) {
         for (address, node) in &places.nodes {
             let Some(reported) = self.followed.get_mut(address) else { continue };

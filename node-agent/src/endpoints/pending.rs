@@ -8,11 +8,12 @@ use tokio::time::Instant;
 
 /// How long an address lookup stays pending. ARP gives up after three seconds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum total size of pending lookups in bytes. Further packets are dropped, and their senders retransmit
-/// them.
+/// Maximum total size of the packets that are waiting for an address lookup, in bytes. Further packets are
+/// dropped, and their senders retransmit them.
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
-/// Pending lookups, grouped by destination address.
+/// The kernel's lookups that are waiting for a scheduler to report which node hosts an IP address, grouped by
+/// that address.
 #[derive(Debug, Default)]
 pub(super) struct PendingLookups {
     addresses: BTreeMap<Ipv4Addr, PendingAddress>,
@@ -26,7 +27,7 @@ struct PendingAddress {
 }
 
 impl PendingLookups {
-    /// Queues a lookup, or drops it if the queue is full.
+    /// Queues an address lookup until its location is known, or drops it if the queue is full.
     pub(super) fn add(&mut self, question: EndpointMiss, now: Instant) {
         let new = || PendingAddress { since: now, lookups: Vec::new() };
         let asked = self.addresses.entry(question.address()).or_insert_with(new);

@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
 
-/// Timeout for a scheduler to accept the subscription stream.
+/// Timeout for a scheduler to accept the subscription to endpoint locations.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum and maximum backoff after all schedulers have failed.
 const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
@@ -36,8 +36,8 @@ pub(super) enum SubscriptionEvent {
     Update(EndpointUpdate),
 }
 
-/// Handle for changing the subscribed addresses. Dropping it closes the stream and triggers failover to the
-/// next scheduler.
+/// Handle for changing which IP addresses' locations the node subscribes to. Dropping it closes the stream
+/// and triggers failover to the next scheduler.
 #[derive(Debug)]
 pub(super) struct SubscriptionHandle {
     requests: mpsc::Sender<EndpointSubscriptionRequest>,
@@ -54,7 +54,8 @@ impl SubscriptionHandle {
     }
 }
 
-/// Keeps a subscription stream open for the lifetime of the agent, failing over between schedulers.
+/// Keeps a subscription to endpoint locations open for the lifetime of the agent, failing over between
+/// schedulers.
 pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc::Sender<SubscriptionEvent>) {
     let schedulers = &machine.config.schedulers;
     let mut next = first_of(schedulers.len(), machine.config.name.as_str());
@@ -91,8 +92,8 @@ fn first_of(schedulers: usize, node: &str) -> usize {
     node.bytes().map(usize::from).sum::<usize>() % schedulers
 }
 
-/// Subscribes to a scheduler and forwards its updates. Fails if no update arrived. A scheduler whose log
-/// lacks `seen` rejects the subscription.
+/// Subscribes to endpoint locations on a scheduler and forwards its updates to `events`. Fails if no update
+/// arrived. A scheduler whose Raft log lacks the position `seen` rejects the subscription.
 async fn subscribe(
     machine: &Machine,
     scheduler: SocketAddr,

@@ -40,24 +40,25 @@ pub(super) struct Peer {
     is_unreachable: AtomicBool,
 }
 
-/// The download of one image to this node.
+/// The download of one container image to this node.
 pub(super) struct ImageFetch<'f> {
     pub(super) machine: &'f Machine,
     /// Layer sources, in the order they are tried.
     pub(super) origins: &'f [LayerOrigin],
     pub(super) progress: &'f ProgressTracker,
-    /// Whether to unpack the layers. A node that only stores a replica of the image skips unpacking to save
-    /// disk space.
+    /// Whether to unpack the container image's layers. A node that only stores a spare copy of the image
+    /// skips unpacking to save disk space.
     pub(super) unpack: bool,
 }
 
-/// Why a layer could not be downloaded from an origin.
+/// Why a container image layer could not be downloaded from an origin (another node or a registry).
 enum LayerError {
-    /// The origin lacks the layer, or the download failed.
+    /// The node or registry lacks the layer, or the download failed.
     Unavailable(anyhow::Error),
     /// The downloaded data does not match the layer's digest or size.
     Corrupt(IngestError),
-    /// The problem is with this node or the layer itself, so trying another origin would not help.
+    /// The problem is with this node or the image layer itself, so downloading from another node or registry
+    /// would not help.
     Fatal(anyhow::Error),
 }
 

@@ -9,7 +9,7 @@ use container_image::{
 };
 use tokio_stream::StreamExt;
 
-/// Fetches an image from the agent at address `holder`. `reference` must include the image's digest.
+/// Fetches a container image from the agent at address `holder`. `reference` must include the image's digest.
 pub(super) async fn fetch(
     images: &Images,
     holder: &str,
@@ -25,7 +25,7 @@ pub(super) async fn fetch(
         .await
 }
 
-/// Whether the image is used by a task that is assigned or migrating to this node.
+/// Whether the container image is used by a task that is assigned or migrating to this node.
 fn is_used_locally(images: &Images, digest: &Digest) -> bool {
     let assignment = images.node.assignment();
     let tasks =

@@ -1,4 +1,4 @@
-//! Progress of image downloads and uploads on this node. Progress is never written to the Raft log.
+//! Progress of container image downloads and uploads on this node. Progress is never written to the Raft log.
 
 use container_image::Digest;
 use dray_proto::v1::ImageProgress;
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Transfer progress of one image. Cheap to clone.
+/// Download or upload progress of one container image. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProgressTracker(Arc<Mutex<Counts>>);
 
@@ -24,7 +24,7 @@ impl ProgressTracker {
         ImageProgress { done_bytes: counts.blobs.values().sum(), total_bytes: counts.total_bytes }
     }
 
-    /// Drains the messages queued for the user.
+    /// Drains the messages about the image transfer that are queued for the user.
     pub(crate) fn take_notes(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().notes)
     }

@@ -18,14 +18,14 @@ const UNUSED_DIGEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Timeout for listing a repository's tags to suggest similar ones in a "tag not found" error.
 const TAG_SUGGESTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A parsed and validated pull request.
+/// A parsed and validated request to pull a container image.
 struct PullSpec {
     reference: ImageReference,
     platform: Platform,
     keys: Option<TrustedKeys>,
 }
 
-/// Pulls and unpacks an image.
+/// Pulls and unpacks a container image.
 pub(crate) async fn pull(
     images: &Images,
     order: &wire::NodePullRequest,

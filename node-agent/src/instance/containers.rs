@@ -1,4 +1,4 @@
-//! The containers of an instance.
+//! The containers of an instance (a task on this node, comparable to a Pod sandbox).
 //!
 //! The main container is named after the instance (`site-0@3`), so a single-container task needs no extra
 //! state. Each secondary container (sidecar or init container) is a separate runtime container
@@ -19,7 +19,8 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// File in a secondary container's directory recording that it has finished while the task keeps running.
+/// File in the directory of a sidecar or init container, recording that it has finished while the task keeps
+/// running.
 const FINISHED_FILE: &str = "finished.json";
 
 /// File in a restarted sidecar's directory that holds its number of consecutive earlier exits.
@@ -28,18 +29,19 @@ const EXITS_FILE: &str = "exits.json";
 /// File in the main container's directory recording which container caused the task to exit.
 const CAUSE_FILE: &str = "cause.json";
 
-/// Identifies one container of an instance.
+/// Identifies one container of an instance (a task on this node).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InstanceContainer {
     pub(crate) instance: InstanceId,
-    /// Zero for the main container. Secondary containers follow in template order.
+    /// The container's position in its task: zero for the main container. Sidecars and init containers follow
+    /// in template order.
     pub(crate) number: u32,
-    /// The container's name in the template. May be empty in a single-container task.
+    /// The container's name in the task's template. May be empty in a single-container task.
     pub(crate) name: String,
 }
 
-/// A value that names a container on this node: a [`InstanceContainer`], or an instance ID, which stands for the main
-/// container.
+/// A value that names a container on this node: an [`InstanceContainer`], or the ID of a task instance, which
+/// stands for its main container.
 pub(crate) trait ContainerName: fmt::Display + Sync {}
 
 impl ContainerName for InstanceId {}
@@ -52,7 +54,7 @@ impl fmt::Display for InstanceContainer {
 }
 
 impl InstanceContainer {
-    /// The main container of an instance.
+    /// The main container of a task instance.
     pub(crate) fn main(id: &InstanceId) -> InstanceContainer {
         InstanceContainer { instance: id.clone(), number: 0, name: String::new() }
     }
@@ -111,12 +113,12 @@ impl InstanceContainer {
         if self.is_main() { error } else { error.context(format!("container {}", self.name)) }
     }
 
-    /// The exit record of a secondary container that has finished while the task keeps running.
+    /// The exit record of this sidecar or init container, if it has finished while the task keeps running.
     pub(crate) fn finished(&self, machine: &Machine) -> Option<ExitedContainer> {
         self.secondary_name().and_then(|_| read(&file(machine, self, FINISHED_FILE)).ok()?)
     }
 
-    /// Records that this secondary container has finished while the task keeps running.
+    /// Records that this sidecar or init container has finished while the task keeps running.
     pub(crate) fn record_finished(&self, machine: &Machine, finished: &ExitedContainer) -> Result<()> {
         let path = file(machine, self, FINISHED_FILE);
         // No fsync: this is written during a freeze, and the task would not survive a power loss anyway.
@@ -135,12 +137,13 @@ impl InstanceContainer {
     }
 }
 
-/// Parses the instance ID from the runtime name of a main or secondary container.
+/// Parses the task instance's ID (`site-0@3`) from the runtime name of one of its containers
+/// (`site-0@3.writer`).
 pub(crate) fn instance_of(name: &str) -> Option<InstanceId> {
     name.split('.').next()?.parse().ok()
 }
 
-/// All containers of an instance, main container first.
+/// All containers of a task instance, main container first.
 pub(crate) fn list_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
     let Some(names) = read::<Vec<String>>(&list_file(machine, id))? else {
         return Ok(vec![InstanceContainer::main(id)]);
@@ -152,7 +155,7 @@ pub(crate) fn list_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<
         .collect())
 }
 
-/// The containers of an instance that have not finished, main container first. Only these are frozen and
+/// The containers of a task instance that have not finished, main container first. Only these are frozen and
 /// migrated.
 pub(crate) fn active_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
     Ok(list_containers(machine, id)?
@@ -161,7 +164,7 @@ pub(crate) fn active_containers(machine: &Machine, id: &InstanceId) -> Result<Ve
         .collect())
 }
 
-/// Writes an instance's container list to disk. A single-container task needs no list.
+/// Writes a task instance's container list to disk. A single-container task needs no list.
 pub(crate) fn write_container_list(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
     let names: Vec<String> =
         InstanceContainer::containers(id, task).into_iter().map(|(member, _)| member.name).collect();
@@ -169,12 +172,12 @@ pub(crate) fn write_container_list(machine: &Machine, id: &InstanceId, task: &Ta
     write(&list_file(machine, id), &names)
 }
 
-/// Removes an instance's container list. Call this after all its containers have been removed.
+/// Removes a task instance's container list from disk. Call this after all its containers have been removed.
 pub(crate) fn remove_container_list(machine: &Machine, id: &InstanceId) -> Result<()> {
     remove_file(&list_file(machine, id))
 }
 
-/// The recorded cause of a task's exit: a secondary container's exit, or a kill by the agent.
+/// The recorded cause of a task's exit: the exit of a sidecar or init container, or a kill by the agent.
 pub(crate) fn exit_cause(machine: &Machine, id: &InstanceId) -> Option<ExitCause> {
     cause_files(machine, id).iter().find_map(|file| read(file).ok()?)
 }
@@ -189,7 +192,8 @@ pub(crate) fn record_exit_cause(machine: &Machine, id: &InstanceId, first: &Exit
     }
 }
 
-/// Paths of the exit cause file: on disk, and a fallback in the run directory for when the disk is full.
+/// Paths of the file that records why a task exited: on disk, and a fallback in the run directory for when
+/// the disk is full.
 fn cause_files(machine: &Machine, id: &InstanceId) -> [PathBuf; 2] {
     [file(machine, id, CAUSE_FILE), machine.runtime.instance_run_dir(&runtime_id(id)).join(CAUSE_FILE)]
 }

@@ -14,7 +14,8 @@ use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-/// Minimum size charged per file, even an empty one, because a disk can also run out of inodes.
+/// Minimum size that each file, even an empty one, adds to a container's disk usage, because a disk can also
+/// run out of inodes.
 const FILE_BYTES_MIN: u64 = 4096;
 /// Number of directory levels kept open during a scan. Trees can be arbitrarily deep, so deeper parents are
 /// reopened through `..`.
@@ -93,8 +94,8 @@ impl DiskUsage {
         }
     }
 
-    /// Adds a directory tree without following symlinks. Stops if a concurrent rename makes `..` lead to a
-    /// different parent.
+    /// Adds a directory tree's disk usage to the total, without following symlinks. Stops if a concurrent
+    /// rename makes `..` lead to a different parent.
     fn add_tree(&mut self, top: &Path) -> Option<()> {
         let mut dir = open(top, DIRECTORY, Mode::empty()).ok()?;
         let (mut left, mut above) = (self.add_entries(&dir), Vec::new());
@@ -112,7 +113,8 @@ impl DiskUsage {
         }
     }
 
-    /// Adds a directory's entries and returns the names of its subdirectories.
+    /// Adds the disk usage of a directory's entries to the total, and returns the names of its
+    /// subdirectories.
     fn add_entries(&mut self, dir: &OwnedFd) -> Vec<CString> {
         let entries = Dir::read_from(dir).into_iter().flatten().map_while(Result::ok);
         let mut directories = Vec::new();

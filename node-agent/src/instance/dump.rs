@@ -1,4 +1,4 @@
-//! The directory that CRIU dumps an instance into, or restores it from.
+//! The directory that CRIU dumps a task's containers into, or restores them from.
 
 use super::{ContainerName, list_containers, runtime_id};
 use crate::machine::Machine;
@@ -9,7 +9,8 @@ use container_runtime::remove_tree;
 use dray_model::ids::InstanceId;
 use std::path::{Path, PathBuf};
 
-/// Space in the run directory reserved for the persisted assignment and the shims' state files.
+/// Space in the run directory that CRIU dumps must leave free for the node's persisted assignment (desired
+/// state) and the containers' state files.
 const RESERVED_BYTES: u64 = 8 << 20;
 
 /// Bytes currently available for CRIU dumps in the run directory.
@@ -20,8 +21,8 @@ pub(crate) fn dump_free_bytes(machine: &Machine) -> Result<u64> {
     Ok(free.saturating_sub(RESERVED_BYTES))
 }
 
-/// The directory for an instance's CRIU dump, on both source and target. It is in memory if the run directory
-/// is a tmpfs.
+/// The directory for a container's CRIU dump, on both the migration's source and target. It is in memory if
+/// the run directory is a tmpfs.
 pub(crate) fn dump_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.config.run_dir.join("checkpoints").join(id.to_string())
 }
@@ -49,8 +50,8 @@ pub(crate) fn recreate_dir(dir: &Path) -> Result<()> {
     made.with_context(|| format!("failed to create {}", dir.display()))
 }
 
-/// Removes an instance's CRIU dump. The caller must await the removal, because the next dump reuses the
-/// directory.
+/// Removes the CRIU dumps of a task instance's containers. The caller must await the removal, because the
+/// next dump reuses the directory.
 pub(crate) async fn remove_dump(machine: &Machine, id: &InstanceId) {
     let id = id.clone();
     let remove = move |machine: &Machine| {

@@ -10,17 +10,18 @@ use dray_model::ids::InstanceId;
 use std::fs;
 use std::path::Path;
 
-/// Name of the generation ID file. It is directly under `/`, where no volume can hide it and its path has no
-/// symlinks.
+/// Name of the file in a container whose random ID changes on every restore from a checkpoint. It is directly
+/// under `/`, where no volume can hide it and its path has no symlinks.
 const GENERATION_FILE: &str = ".dray-generation";
 
-/// The initial generation ID file for a container that starts from its image.
+/// The initial `/.dray-generation` file for a container that starts from its container image. The random ID
+/// in it changes on every restore from a checkpoint.
 pub(crate) fn first_generation() -> Result<SeedFile> {
     Ok(SeedFile { path: Path::new("/").join(GENERATION_FILE), content: SeedContent::Text(new_id()?) })
 }
 
-/// Writes a new generation ID for each container. The files must already be extracted from the checkpoint,
-/// but not mounted yet.
+/// Writes a new random ID to each container's `/.dray-generation`, so that applications can detect the
+/// restore. The containers' files must already be extracted from the checkpoint, but not mounted yet.
 pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in list_containers(machine, id)? {
         let (file, new) = (upper_dir(machine, &member).join(GENERATION_FILE), new_id()?);

@@ -8,7 +8,7 @@ use anyhow::Result;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 
-/// The log directory of an instance's current container.
+/// The log directory of a container's current run.
 pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("logs")
 }
@@ -18,7 +18,8 @@ pub(crate) fn previous_log_dir(machine: &Machine, member: &InstanceContainer) ->
     machine.config.data_dir.join("previous").join(format!("{}{}", member.instance.task, member.suffix()))
 }
 
-/// An instance's existing log directories, each with the archive that carries it in a migration.
+/// A task instance's existing log directories, each with the ID of the archive that transfers it in a
+/// migration.
 pub(crate) fn log_trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
     let both = |member: &InstanceContainer| {
         [

@@ -15,25 +15,29 @@ use dray_model::spec::Resources;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long the CPU priority lasts after its guard is dropped. On the target, the restore ends before the
-/// commit, but the freeze ends after it.
+/// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
+/// dropped when the restore ends, but the task stays frozen until the migration is committed.
 const PRIORITY_LINGER: Duration = Duration::from_millis(200);
 
 /// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
 /// containers leave unused.
 const UNRESERVED_SHARES: u64 = 10;
-/// Minimum CPU shares of a prioritized container. Each container in the idle class still has a weight of 3.
+/// Minimum CPU shares of a container that has priority while it is dumped or restored. It competes with the
+/// other containers, each of which still has a weight of 3 in the idle scheduling class.
 const FREEZING_SHARES: u64 = 1024;
 
-/// The instances that currently have CPU priority. May contain duplicates.
+/// The task instances that have CPU priority because they are being dumped or restored. May contain
+/// duplicates.
 static FREEZING: Mutex<Vec<InstanceId>> = Mutex::new(Vec::new());
 
-/// Guard that gives an instance CPU priority until dropped.
+/// Guard that gives a task being dumped or restored CPU priority over the node's other containers, until
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct FreezePriority(Machine, NodeHandle, InstanceId);
 
 impl FreezePriority {
-    /// Prioritizes the instance. Blocks for a few cgroup writes per container on the node.
+    /// Gives the task instance CPU priority over the node's other containers. Blocks for a few cgroup writes
+    /// per container on the node.
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, id: &InstanceId) -> FreezePriority {
         update(machine, node, |freezing| freezing.push(id.clone()));
         FreezePriority(machine.clone(), node.clone(), id.clone())

@@ -1,10 +1,10 @@
-//! A thread-safe map keyed by instance ID.
+//! A thread-safe map keyed by the ID of a task instance.
 
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A thread-safe map keyed by instance ID. Cheap to clone; clones share the same map.
+/// A thread-safe map keyed by the ID of a task instance. Cheap to clone; clones share the same map.
 #[derive(Debug)]
 pub(crate) struct InstanceMap<T>(Arc<Mutex<BTreeMap<InstanceId, T>>>);
 

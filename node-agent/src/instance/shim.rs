@@ -1,4 +1,4 @@
-//! Connects to an instance's shim, the process that supervises the container and outlives the agent.
+//! Connects to a container's shim, the process that supervises the container and outlives the agent.
 
 use super::ContainerName;
 use crate::machine::Machine;
@@ -6,10 +6,10 @@ use anyhow::{Result, bail};
 use container_runtime::{AdoptError, Adopted, Container, ShimState, StateError};
 use std::time::Duration;
 
-/// Delay before retrying a request to an unresponsive shim.
+/// Delay before retrying a request to an unresponsive shim (a container's parent process).
 const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Converts an instance or container name to the container runtime's ID.
+/// Converts the name of a task instance or of one of its containers to the container runtime's ID.
 pub(crate) fn runtime_id(id: &impl ContainerName) -> container_runtime::InstanceId {
     container_runtime::InstanceId::new(id.to_string())
         .unwrap_or_else(|error| unreachable!("instance IDs are always valid directory names: {error}"))

@@ -16,8 +16,8 @@ pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("writable").join("upper")
 }
 
-/// The writable layers of an instance's active containers, each with the archive that carries it in a
-/// migration. Excludes volumes.
+/// The writable layers of a task's unfinished containers, each with the ID of the archive that transfers it
+/// in a migration. Excludes volumes.
 pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
     let files = |member: &InstanceContainer| {
         (Archive::Files.for_container(member.secondary_name()), upper_dir(machine, member))
@@ -27,7 +27,7 @@ pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, 
     Ok(trees)
 }
 
-/// Bytes of on-disk data that migrating the instance would transfer, including volumes and logs.
+/// Bytes of on-disk data that migrating the task instance would transfer, including volumes and logs.
 pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
     let images = volumes(machine, id)?.into_values().filter_map(|home| home.image().metadata().ok());
     let images = images.map(|image| image.blocks() * 512).sum();

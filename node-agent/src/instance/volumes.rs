@@ -1,4 +1,4 @@
-//! Volumes on this node's disk, and the links that record which instance uses them.
+//! Volumes on this node's disk, and the symlinks that record which task instance uses them.
 //!
 //! ```text
 //! DATA/volumes/db-0.data.17@3/image       the volume's filesystem image
@@ -46,7 +46,7 @@ impl LocalVolume {
         self.dir.join("image")
     }
 
-    /// Path of the filesystem image while the volume is still being received.
+    /// Path of the volume's filesystem image while it is still being received from another node.
     pub(crate) fn incoming_image(&self) -> PathBuf {
         self.dir.join("arriving")
     }
@@ -55,7 +55,7 @@ impl LocalVolume {
         self.dir.join("files")
     }
 
-    /// Path of an empty marker file that exists while a resize is in progress.
+    /// Path of an empty marker file that exists while the volume is being resized.
     fn resize_marker(&self) -> PathBuf {
         self.dir.join("growing")
     }
@@ -65,8 +65,8 @@ impl LocalVolume {
         volume::usage(&self.image(), &self.mount_point()).is_ok()
     }
 
-    /// Starts tracking writes to the mounted volume in order to copy it. A tracking gap is reported as a node
-    /// event.
+    /// Starts tracking writes to the mounted volume in order to copy it. If the tracking misses writes, this
+    /// is reported as a node event.
     pub(crate) fn track(&self, node: &NodeHandle) -> Result<volume::BlockSender> {
         let (node, name) = (node.clone(), self.dir.file_name().unwrap_or_default().display().to_string());
         Ok(volume::BlockSender::open(&self.image(), &self.mount_point())?.on_gap(move |gap| {
@@ -84,7 +84,8 @@ impl LocalVolume {
         Ok(volume::mount_as(self.provisioning, &self.image(), &self.mount_point())?)
     }
 
-    /// Completes or rolls back an interrupted snapshot commit, in case the volume was a replica until now.
+    /// If the volume was a replica until now, completes or rolls back a replicated snapshot that was
+    /// interrupted while being applied to it.
     pub(crate) fn finish_replication(&self) -> Result<()> {
         if self.image().exists() && !self.is_mounted() {
             // The size limit is 0 because no snapshot will be received.
@@ -100,10 +101,10 @@ impl LocalVolume {
         Ok(std::fs::create_dir_all(self.mount_point())?)
     }
 
-    /// Deletes the volume's directory. Allowed only for volumes that the Raft log doesn't know or has
-    /// released.
+    /// Deletes the volume's directory. Allowed only for volumes that the cluster state (Raft log) doesn't
+    /// list or has released for deletion.
     pub(crate) fn remove(&self) -> Result<()> {
-        remove_tree(&self.dir).with_context(|| format!("remove {}", self.dir.display()))
+        remove_tree(&self.dir).with_context(|| format!("failed to remove {}", self.dir.display()))
     }
 
     /// Whether the volume's complete filesystem image exists.
@@ -133,7 +134,8 @@ pub(crate) fn local_volume(machine: &Machine, dir: &VolumeDir) -> LocalVolume {
     LocalVolume::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
-/// File metadata of every complete volume or replica image on this node, by volume directory.
+/// File metadata of the disk image of every complete volume or volume replica on this node, by volume
+/// directory.
 pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, std::fs::Metadata>> {
     let mut stored = BTreeMap::new();
     for (name, _) in entries(&machine.config.data_dir.join("volumes"))? {
@@ -149,12 +151,12 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, st
     Ok(stored)
 }
 
-/// The directory of symlinks to an instance's volumes. A link entitles the instance to use the volume.
+/// The directory of symlinks to a task instance's volumes. A symlink entitles the instance to use the volume.
 fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
     machine.config.run_dir.join("volumes").join(id.to_string())
 }
 
-/// The volumes that an instance uses, by name.
+/// The volumes that a task instance uses, by name.
 pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, LocalVolume>> {
     let volume = |(name, link): (String, PathBuf)| {
         let home =
@@ -175,7 +177,7 @@ fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     }
 }
 
-/// Creates the symlinks which record that an instance uses `volumes`.
+/// Creates the symlinks which record that a task instance uses `volumes`.
 fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Result<()> {
     let dir = links_dir(machine, id);
     let link = || {
@@ -316,7 +318,8 @@ fn grow_unmounted(home: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> 
     grown
 }
 
-/// Removes volume imports that a previous agent process left unfinished. They never reached the Raft log.
+/// Removes volume imports that a previous agent process left unfinished. They were never recorded in the
+/// cluster state.
 pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
     for (name, dir) in entries(&machine.config.data_dir.join("volumes"))? {
         if name.parse().is_ok_and(|dir: VolumeDir| dir.is_imported()) && !dir.join("image").exists() {
@@ -327,8 +330,8 @@ pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts and releases an instance's volumes when the instance is removed. Partially received volumes are
-/// deleted.
+/// Unmounts and releases a task instance's volumes when the instance is removed. Partially received volumes
+/// are deleted.
 pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
     for home in volumes(machine, id)?.into_values() {
         volume::unmount(&home.mount_point())?;
@@ -340,7 +343,8 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
     remove_tree(&dir).with_context(|| format!("failed to remove {}", dir.display()))
 }
 
-/// Deletes a volume as ordered by the Raft log. Fails if an instance still uses the volume.
+/// Deletes a volume whose deletion the cluster has committed to the Raft log. Fails if a task instance still
+/// uses the volume.
 pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
     let home = local_volume(machine, dir);
     if let Some(user) = user(machine, &home)? {
@@ -350,7 +354,7 @@ pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
     home.remove()
 }
 
-/// The instance that uses a volume.
+/// The task instance that uses a volume, if any.
 pub(super) fn user(machine: &Machine, home: &LocalVolume) -> Result<Option<InstanceId>> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
         if volumes(machine, &id)?.values().any(|other| other == home) {
@@ -360,7 +364,7 @@ pub(super) fn user(machine: &Machine, home: &LocalVolume) -> Result<Option<Insta
     Ok(None)
 }
 
-/// Parses the entry names in `dir` as instance IDs, skipping other entries.
+/// Parses the file names in `dir` as IDs of task instances (`redis-0@3`), skipping other names.
 fn instances(dir: &Path) -> Result<Vec<InstanceId>> {
     Ok(entries(dir)?.into_iter().filter_map(|(name, _)| name.parse().ok()).collect())
 }

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Interval between checks of the remaining lease time.
+/// Interval between checks of how long the node's lease (its right to run containers) has left.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for querying another agent about its last leader contact.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -38,8 +38,8 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact }: Ses
     }
 }
 
-/// Queries each peer for the time since its last leader contact. `None` means that the peer didn't respond,
-/// `Some(None)` that it has never reached a leader.
+/// Asks each peer node for the time since its last contact with a leader. `None` means that the node didn't
+/// respond, `Some(None)` that it has never reached a leader.
 async fn query_peers(machine: &Machine, node: &NodeHandle) -> Vec<Option<Option<Duration>>> {
     let assignment = node.assignment();
     let asked = assignment.peers.iter().map(|(name, peer)| async move {

@@ -45,8 +45,9 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
             Ok(mut session) => {
                 refusals.clear();
                 let ended = session.run().await;
-                let ended = ended.err().unwrap_or_else(|| anyhow::anyhow!("closed"));
-                tracing::warn!("detached: {ended:#}");
+                let ended =
+                    ended.err().unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
+                tracing::warn!("disconnected from the leader: {ended:#}");
             }
             Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
                 Some(message) if refusals.insert(message.to_owned()) => {
@@ -85,7 +86,7 @@ async fn attach(
     let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
     let LeaderSession { scheduler, sender, receiver } = search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::start(agent.clone(), sender, receiver, update).await?;
-    tracing::info!(scheduler, "attached");
+    tracing::info!(scheduler, "connected to the leader");
     Ok(session)
 }
 
@@ -125,7 +126,9 @@ impl Session {
         };
         // The scheduler has already checked the log position. Check again, because this node's containers are
         // at stake.
-        let position = LogPosition::from(welcome.position.context("welcome message has no log position")?);
+        let position = LogPosition::from(
+            welcome.position.context("scheduler's welcome message has no Raft log position")?,
+        );
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
         let (place, lease_ms) = (parse_addressing(&welcome)?, welcome.lease_ms);
         agent.node.send(NodeMessage::Joined { place, lease_ms }).await;
@@ -235,9 +238,9 @@ impl Session {
         Ok(())
     }
 
-    /// Passes a new assignment to the node actor. If it adds peers, acknowledges it with an immediate
-    /// heartbeat: until the leader knows which peers this node has, it can't tell when the node's lease would
-    /// expire in a partition.
+    /// Passes a new assignment (this node's desired state) to the node actor. If it adds peer nodes,
+    /// acknowledges it with an immediate heartbeat. A node extends its own lease by querying its peers, so
+    /// the leader must know which peers it has to tell when the lease would expire in a partition.
     async fn forward_assignment(&mut self, meets_peers: bool) -> Result<()> {
         let generation = self.assignment.generation;
         self.agent.node.send(NodeMessage::Assigned(Box::new(self.assignment.clone()))).await;
@@ -250,9 +253,9 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a heartbeat. Fails, so that the agent reconnects, if a heartbeat has gone unacknowledged for a
-    /// third of the lease: the leader may have been replaced, and a migrating task may be frozen in the
-    /// meantime.
+    /// Sends a heartbeat to the leader. Fails if an earlier heartbeat has gone unacknowledged for a third of
+    /// the lease, so that the agent reconnects early: the leader may have been replaced, and a migrating task
+    /// stays frozen until the agent reaches the new one.
     async fn send_heartbeat(&mut self) -> Result<()> {
         let now_ms = boot_ms();
         let waits =
@@ -369,7 +372,7 @@ impl Session {
     }
 
     async fn send(&self, what: ToScheduler) -> Result<()> {
-        self.outgoing.send(message(what)).await.context("session stream is closed")
+        self.outgoing.send(message(what)).await.context("the connection to the leader is closed")
     }
 }
 

@@ -27,12 +27,14 @@ use std::path::{Path, PathBuf};
 
 /// The period of CPU quotas, in µs. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
-/// The node's init process for `init: true`, from Debian's package `tini`. Docker uses the same one.
+/// Path on the node of the init binary that containers with `init: true` run, from Debian's package `tini`.
+/// Docker uses the same one.
 const HOST_INIT: &str = "/usr/bin/tini-static";
 /// Where a container sees its copy of [`HOST_INIT`].
 const CONTAINER_INIT: &str = "/.dray-init";
 
-/// Builds one container's bundle from its unpacked image layers. `task` must contain only this container.
+/// Builds one container's runtime bundle (OCI spec, layers, cgroup, mounts) from its unpacked image layers.
+/// The template of `task` must contain only this container.
 pub(super) async fn bundle(
     lifecycle: &Lifecycle,
     member: &InstanceContainer,
@@ -93,7 +95,8 @@ pub(super) async fn bundle(
     lifecycle.run_tracked(id, make).await
 }
 
-/// Runs the container's command under an init process. Returns the file to copy into the container.
+/// Makes the container's command run under the init process tini. Returns the tini binary as a file to copy
+/// into the container.
 fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<SeedFile> {
     ensure!(
         contents != VolumeContents::Local || Path::new(HOST_INIT).exists(),
@@ -141,7 +144,7 @@ fn image_config(machine: &Machine, image: Option<&ImageAssignment>) -> Result<Im
     Ok(machine.images.image(&image.digest.parse()?)?.config)
 }
 
-/// The image's `StopSignal`, if it has one.
+/// The container image's `StopSignal`, if it has one.
 pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) -> Option<String> {
     image_config(machine, image).ok()?.stop_signal
 }

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
 const SCRIPT_HEAD_BYTES: u64 = 256;
-/// Maximum number of an image's `VOLUME` entries that are checked.
+/// Maximum number of a container image's `VOLUME` entries that are checked for a missing mount.
 const MAX_CHECKED_VOLUMES: usize = 16;
 
 /// Checks a container spec against its image, which must be present on this node.
@@ -100,7 +100,7 @@ fn mounted_directories(container: &Container) -> impl Iterator<Item = (String, &
 /// A container's root filesystem, as far as it can be predicted from the image.
 struct RootView<'a> {
     files: ImageFiles<'a>,
-    /// Mount points, whose contents are unknown.
+    /// The container's mount points, whose contents can't be predicted from its image.
     covered: Vec<PathBuf>,
 }
 
@@ -113,7 +113,7 @@ impl<'a> RootView<'a> {
         RootView { files, covered: own.chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect() }
     }
 
-    /// Resolves a path through the image's symlinks. Returns `None` if the path leads into a mount.
+    /// Resolves a path through the container image's symlinks. Returns `None` if the path leads into a mount.
     fn resolve(&self, path: &Path) -> Option<PathBuf> {
         Some(self.files.resolve(path, &self.covered))
             .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
@@ -203,7 +203,7 @@ impl<'a> RootView<'a> {
     }
 }
 
-/// Returns an error message if `dir` or one of its ancestors is a non-directory in the image.
+/// Returns an error message if `dir` or one of its ancestors is a non-directory in the container image.
 fn file_in_the_way(files: ImageFiles<'_>, dir: &Path) -> Option<String> {
     let file = dir.ancestors().find(|path| files.metadata(path).is_some_and(|found| !found.is_dir()))?;
     Some(format!("{} is a file in the image: choose a directory", file.display()))

@@ -18,7 +18,8 @@ pub(crate) async fn lease(lifecycle: &Lifecycle, task: &TaskAssignment) -> Resul
     Ok(Some(lease.context("node lease expired: no recent contact with a scheduler")?))
 }
 
-/// Sends the current lease expiry to the shims of an instance.
+/// Sends the node's current lease expiry to the shims of a task's containers. A shim freezes its container
+/// when the lease expires.
 pub(crate) async fn renew(lifecycle: Lifecycle, id: InstanceId) {
     let (name, contact) = (id.clone(), lifecycle.contact.clone());
     let renewed = lifecycle.machine.blocking(move |machine| {

@@ -67,7 +67,7 @@ pub(super) fn share_namespaces(plans: &mut [ContainerPlan], template: &Template)
 }
 
 /// Runs the init containers to completion, then starts the sidecars. If an init container fails, the error is
-/// a [`ExitCause`].
+/// an [`ExitCause`].
 pub(super) async fn start(
     lifecycle: &Lifecycle,
     task: &TaskAssignment,
@@ -99,8 +99,8 @@ async fn start_one(lifecycle: &Lifecycle, task: &TaskAssignment, plan: Container
     }
 }
 
-/// Waits for an init container to exit, or for a sidecar that others depend on to become ready. `own` must
-/// contain only this container.
+/// Waits for an init container to exit, or for a sidecar that others depend on to become ready. `own` is the
+/// task with its template reduced to this one container.
 async fn wait_for(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
@@ -125,7 +125,7 @@ async fn wait_for(
         if exit.success() && is_init {
             return member.record_finished(machine, &ExitedContainer { exit, restart: None });
         }
-        anyhow::ensure!(!exit.success(), "exited before becoming ready");
+        anyhow::ensure!(!exit.success(), "the sidecar exited before becoming ready");
         let cause = exit_cause(machine, &member.instance).unwrap_or(ExitCause {
             container: member.name,
             exit,
@@ -138,7 +138,7 @@ async fn wait_for(
     lifecycle.run_tracked(&id, note).await
 }
 
-/// Starts watching all secondary containers of an instance that haven't finished.
+/// Starts watching a task's unfinished sidecars and init containers for their exit.
 pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<()> {
     for member in active_containers(&lifecycle.machine, id)?.into_iter().skip(1) {
         match lifecycle.machine.runtime.adopt(&runtime_id(&member))? {
@@ -162,7 +162,8 @@ pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<(
     Ok(())
 }
 
-/// Watches a secondary container until it exits. The returned receiver gets all other events from its shim.
+/// Watches a sidecar or init container until it exits. The returned receiver gets all other events from its
+/// shim (parent process).
 pub(crate) fn watch_sidecar(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
@@ -172,7 +173,7 @@ pub(crate) fn watch_sidecar(
     listen(member, container, run, ContainerRun::handle_sidecar_exit)
 }
 
-/// Kills the secondary containers of an instance whose main container is not running.
+/// Kills the sidecars and init containers of a task whose main container is not running.
 pub(crate) fn kill_sidecars(machine: &Machine, id: &InstanceId) {
     let kill = |member: &InstanceContainer| Ok(machine.cgroups.instance(&runtime_id(member)).kill_all()?);
     if let Err(error) = active_containers(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill)) {
@@ -195,8 +196,8 @@ pub(crate) fn task_exit(machine: &Machine, id: &InstanceId, main: ExitInfo) -> E
     exit_cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
 }
 
-/// Refreshes the container statuses and pending sidecar actions in the node actor's view of a multi-container
-/// instance.
+/// Refreshes the container statuses of a multi-container task, and which of its sidecars must be started or
+/// stopped, in the agent's observed state `instance`.
 pub(crate) fn observe_containers(machine: &Machine, id: &InstanceId, instance: &mut Instance) {
     instance.update_containers(statuses(machine, id));
     let need = |(member, status): (InstanceContainer, &ContainerStatus)| {
@@ -243,8 +244,8 @@ pub(super) struct ContainerRun {
     member: InstanceContainer,
     id: InstanceId,
     is_multi_container: bool,
-    /// The shim process that identifies this run. `None` in a single-container task, or if the container has
-    /// no state file.
+    /// The container's shim (parent process), which distinguishes this run of the container from later
+    /// restarts. `None` in a single-container task, or if the container has no state file.
     shim: Option<ProcessId>,
 }
 
@@ -270,7 +271,8 @@ impl ContainerRun {
         self.is_multi_container
     }
 
-    /// Stops the sidecars of a main container that has exited, unless it will restart beside them.
+    /// Stops the sidecars of a main container that has exited, unless they are to keep running while it
+    /// restarts.
     pub(super) fn main_exited(&self, exit: &Exit) {
         let machine = &self.lifecycle.machine;
         let survive = self.is_multi_container
@@ -302,7 +304,8 @@ impl ContainerRun {
         }
     }
 
-    /// Stops the secondary containers after the main container has exited, and waits for them to exit.
+    /// Stops the sidecars and init containers after the main container has exited, and waits for them to
+    /// exit.
     fn stop_sidecars(&self) {
         if self.is_current()
             && let Err(error) =
@@ -411,7 +414,8 @@ impl ContainerRun {
         Ok(())
     }
 
-    /// Whether the task is multi-container and the container has not been replaced since this run started.
+    /// Whether the task has several containers and this container has not been restarted or replaced since
+    /// its watcher started.
     fn is_current(&self) -> bool {
         self.is_multi_container
             && recorded_state(&self.lifecycle.machine, &self.member).map(|state| state.shim) == self.shim

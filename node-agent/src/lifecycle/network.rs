@@ -7,14 +7,14 @@ use container_runtime::{Container, ProcessHandle};
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 
-/// The buffered packets of a container that is restored but not yet resumed.
+/// The buffered network packets of a container that is restored but not yet resumed.
 #[derive(Debug)]
 pub(crate) struct PacketBuffers {
     /// Packets that were sent to the container.
     pub(crate) incoming: IncomingBuffer,
     /// Packets that the container has sent.
     pub(crate) outgoing: OutgoingBuffer,
-    /// When the source froze the container, in Unix µs.
+    /// When the migration's source node froze the container, in Unix µs.
     pub(crate) frozen_us: u64,
 }
 
@@ -30,8 +30,8 @@ pub(crate) async fn init_of(machine: &Machine, container: &Container) -> Result<
     machine.blocking(move |_| container.init()?.context("the container's init process has exited")).await
 }
 
-/// Attaches the network namespace of `init` to the bridge and assigns the task's IP. Traffic stays blocked
-/// until the ingress block is lifted.
+/// Attaches the network namespace of a container's `init` process to the node's bridge and assigns the task's
+/// IP. Traffic stays blocked until `unblock_ingress` is called.
 pub(crate) async fn connect(
     machine: &Machine,
     id: &InstanceId,

@@ -15,21 +15,21 @@ use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Delay before retrying a failed pause or unpause.
+/// Delay before retrying a failed pause or unpause of a task.
 const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Pauses an instance and returns the outcome as an event.
+/// Freezes a task's containers at a user's request and returns the outcome as an event.
 pub(crate) async fn pause(machine: &Machine, id: &InstanceId) -> InstanceEvent {
     change(machine, id, ensure_paused).await
 }
 
-/// Unpauses an instance and returns the outcome as an event.
+/// Thaws the containers of a task that a user has paused and returns the outcome as an event.
 pub(crate) async fn unpause(machine: &Machine, id: &InstanceId) -> InstanceEvent {
     change(machine, id, ensure_unpaused).await
 }
 
-/// Recovers an instance's pause state after an agent restart, and returns whether it is paused. `is_held` is
-/// whether its shim keeps it frozen.
+/// Recovers a task's pause state after an agent restart, and returns whether a user has paused it. `is_held`
+/// is whether the container's shim (parent process) keeps it frozen.
 pub(crate) fn recover_pause(machine: &Machine, id: &InstanceId, is_held: bool) -> bool {
     if !is_held {
         // A stale marker exists only if the previous agent exited between updating the marker and the
@@ -61,7 +61,8 @@ async fn change(
 }
 
 fn ensure_paused(machine: &Machine, id: &InstanceId) -> Result<()> {
-    std::fs::write(marker_path(machine, id), "").context("failed to write the pause marker")?;
+    std::fs::write(marker_path(machine, id), "")
+        .context("failed to write the file that marks the task as paused")?;
     let frozen = freeze_all(machine, id);
     if frozen.is_err() {
         // Some of the processes may be frozen.

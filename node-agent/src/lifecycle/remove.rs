@@ -1,4 +1,4 @@
-//! Removes instances: their processes, mounts, cgroups, network and directories.
+//! Removes task instances from this node: their processes, mounts, cgroups, network and directories.
 
 use super::Lifecycle;
 use super::multi_container::stop_survivors;
@@ -18,7 +18,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::path::Path;
 use std::time::Duration;
 
-/// Whether to keep an instance's logs and volumes when its containers are removed.
+/// Whether to keep a task instance's logs and volumes when its containers are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
     /// Keep the current log as the previous run's log, and leave the volumes mounted.
@@ -27,10 +27,10 @@ pub(crate) enum Retention {
     Discard,
 }
 
-/// Delay before retrying a failed removal.
+/// Delay before retrying the failed removal of a task instance.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Removes an instance completely and returns the outcome as an event.
+/// Removes a task instance from this node completely and returns the outcome as an event.
 pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEvent {
     let cleared = async {
         failpoint::reach(&lifecycle.machine.config.name, "removing").await?;
@@ -47,8 +47,8 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
     }
 }
 
-/// Removes an instance's containers and network, if they exist. `rest` selects whether logs and volumes are
-/// kept.
+/// Removes a task instance's containers and network, if they exist. `retention` selects whether logs and
+/// volumes are kept.
 pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Retention) -> Result<()> {
     // If CRIU has seized the container's processes for a migration, it must release them first.
     send::kill(&lifecycle.source, id).await?;
@@ -96,8 +96,8 @@ pub(super) fn delete(machine: &Machine, member: &InstanceContainer, retention: R
     Ok(remove_tree(&dump_dir(machine, member))?)
 }
 
-/// Makes the current log the previous log. The two directories are swapped atomically, so a previous log
-/// always exists. The older log is then removed with the container.
+/// Makes a container's current log directory the log of its previous run. The two directories are swapped
+/// atomically, so a previous log always exists. The older log is then removed with the container.
 fn rotate_log(current: &Path, previous: &Path) -> Result<()> {
     if !previous.exists() {
         return Ok(std::fs::rename(current, previous)?);

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// exist yet.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Applies the assigned resource limits and volume sizes to an instance, retrying until it succeeds.
+/// Applies the assigned resource limits and volume sizes to a running task, retrying until it succeeds.
 pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     let mut last_message = String::new();
     while let Some(task) = assigned(&lifecycle, &id) {
@@ -45,8 +45,8 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     }
 }
 
-/// Attempts the resize once. Returns a status message for the user (possibly empty), or `None` if it must be
-/// retried later.
+/// Makes one attempt to apply a task's new resource limits and volume sizes. Returns a status message for the
+/// user (possibly empty), or `None` if it must be retried later.
 fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<Option<String>> {
     let cgroup = machine.cgroups.instance(&runtime_id(id));
     // A container being created may still get the old limits, and a throttled pre-copy restores the old CPU

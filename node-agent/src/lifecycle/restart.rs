@@ -47,7 +47,8 @@ pub(super) async fn surviving_sidecar(
     lifecycle.machine.blocking(find).await
 }
 
-/// Replaces the main container. The new container's exit is not reported until `told` fires.
+/// Replaces a task's main container while its sidecars keep running. The new container's exit is not reported
+/// until `start_reported` fires.
 pub(super) async fn restart_main(
     lifecycle: &Lifecycle,
     sidecar: &InstanceContainer,
@@ -65,12 +66,13 @@ pub(super) async fn restart_main(
     Ok(())
 }
 
-/// Stops a sidecar that has failed its probe. Its watcher schedules the restart.
+/// Stops a sidecar that has failed its health probe. The thread that watches for its exit schedules the
+/// restart.
 pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &str) {
     let stop = async {
         let (member, _) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
         let run = ContainerRun::current(lifecycle, &member)?;
-        // Don't use `make`: removing the instance must not wait for the grace period.
+        // Don't use `run_tracked`: removing the instance must not wait for the grace period.
         lifecycle.machine.blocking(move |_| run.stop(&[member])).await
     };
     if let Err(error) = stop.await {

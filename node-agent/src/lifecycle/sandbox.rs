@@ -36,7 +36,7 @@ pub(super) fn confine(mut own: SpecOverrides, container: &Container, files: Imag
     }
 }
 
-/// Resolves a mount destination through the image's symlinks, except those hidden by other mounts.
+/// Resolves a mount destination through the container image's symlinks, except those hidden by other mounts.
 pub(super) fn real_mount_point(files: ImageFiles<'_>, path: &Path, all: &[PathBuf]) -> PathBuf {
     let above = all.iter().filter(|other| path.starts_with(other) && path != *other);
     let covered: Vec<_> =
@@ -44,8 +44,8 @@ pub(super) fn real_mount_point(files: ImageFiles<'_>, path: &Path, all: &[PathBu
     files.resolve(path, &covered)
 }
 
-/// Resolves the seed files' paths through the image's symlinks. In full-system images, `/etc/resolv.conf` is
-/// a dangling symlink.
+/// Resolves the paths of the files generated for a container (such as `/etc/hosts`) through its image's
+/// symlinks. In full-system images, `/etc/resolv.conf` is a dangling symlink.
 pub(super) fn resolve_seed_paths(seeds: Vec<SeedFile>, files: ImageFiles<'_>) -> Vec<SeedFile> {
     seeds.into_iter().map(|seed| SeedFile { path: files.resolve(&seed.path, &[]), ..seed }).collect()
 }
@@ -64,7 +64,7 @@ pub(super) fn used_ids(user: Option<&str>, files: ImageFiles<'_>) -> Result<Vec<
     Ok(named.chain(files.high_owners().context("failed to scan the owners of the image's files")?).collect())
 }
 
-/// The image's `/etc/passwd` and `/etc/group`.
+/// The contents of the container image's `/etc/passwd` and `/etc/group`.
 pub(super) fn accounts(files: ImageFiles<'_>) -> Result<[String; 2]> {
     let read = |path: &str| {
         let list = files

@@ -1,4 +1,5 @@
-//! Creates containers, either to start them from their image or to restore processes into them.
+//! Creates containers, either to start them from their container image or to restore checkpointed processes
+//! into them.
 
 use super::bundle::bundle;
 use super::lease::lease;
@@ -22,7 +23,7 @@ use dray_model::sandbox::IoLimits;
 use tokio::sync::oneshot;
 
 /// Creates and starts a task's containers from their images. Leftovers of an earlier run, except running
-/// sidecars, are removed first. The task's exit is not reported until `told` fires.
+/// sidecars, are removed first. The task's exit is not reported until `start_reported` fires.
 pub(crate) async fn start(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -86,7 +87,8 @@ impl ContainerPlan {
     }
 }
 
-/// Fetches the images of a task's containers and builds their bundles, main container first.
+/// Fetches the images of a task's containers and builds their runtime bundles (OCI spec, layers, mounts),
+/// main container first.
 pub(super) async fn plans(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -124,8 +126,8 @@ fn announce(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Re
     Ok(())
 }
 
-/// Prepares a task's containers for a restore: creates everything except the processes, and leaves the shims
-/// waiting.
+/// Prepares a task's containers for a CRIU restore: creates everything except the processes, and leaves each
+/// container's shim waiting for the checkpoint data.
 pub(crate) async fn prepare(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -165,12 +167,16 @@ pub(crate) async fn prepare(
                 Ok(container)
             })
             .await?;
-        ensure!(container.instance() == &runtime_id(&member), "shim reported an unexpected instance ID");
+        ensure!(
+            container.instance() == &runtime_id(&member),
+            "the container's shim reported the ID of another container"
+        );
     }
     failpoint::reach(&lifecycle.machine.config.name, "target-prepared").await
 }
 
-/// The verification level for a restore, which is the same for migrations and checkpoints.
+/// How thoroughly restored processes are compared with the dumped ones. It is the same for migrations and
+/// checkpoint restores.
 async fn verification(lifecycle: &Lifecycle) -> VerifyMode {
     let carrying = failpoint::reach(&lifecycle.machine.config.name, "target-carrying").await;
     carrying.map_or(VerifyMode::WithoutCarrying, |()| lifecycle.machine.config.migration.verify)

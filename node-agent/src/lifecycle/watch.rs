@@ -1,4 +1,5 @@
-//! Watches containers. One thread per container reads the shim's events and forwards them to the node actor.
+//! Watches containers. One thread per container reads the events of its shim (parent process) and forwards
+//! them to the node actor (the agent's main event loop).
 
 use super::Lifecycle;
 use super::multi_container::{ContainerRun, task_exit};
@@ -17,14 +18,14 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
-/// Stack size of a watcher thread. It can be small, because the thread only waits for events and forwards
-/// them.
+/// Stack size of the thread that watches one container. It can be small, because the thread only waits for
+/// events and forwards them.
 const WATCHER_STACK_BYTES: usize = 128 << 10;
-/// Delay before reconnecting to a shim after the connection broke.
+/// Delay before reconnecting to a container's shim (parent process) after the connection broke.
 const SHIM_RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Watches a container until it exits. The returned receiver gets all other shim events, which a restore
-/// needs.
+/// Watches a container until it exits. The returned receiver gets all other events from the container's shim,
+/// such as the progress of a restore.
 pub(crate) fn watch(
     lifecycle: Lifecycle,
     id: InstanceId,
@@ -36,9 +37,9 @@ pub(crate) fn watch(
     watch_after(start_reported, lifecycle, id, container)
 }
 
-/// Watches a container that is about to start. Its exit is not reported until `told` fires, because the node
-/// actor would otherwise attribute it to an earlier run. If the sender is dropped, the container never
-/// started and its exit is not reported.
+/// Watches a container that is about to start. Its exit is not reported until `start_reported` fires, because
+/// the agent would otherwise attribute the exit to an earlier run. If the sender is dropped, the container
+/// never started and its exit is not reported.
 pub(crate) fn watch_after(
     start_reported: oneshot::Receiver<()>,
     lifecycle: Lifecycle,
@@ -61,7 +62,8 @@ pub(crate) fn watch_after(
 /// A container's exit status, and the reason if the shim knows one.
 pub(super) type ExitInfo = (Exit, Option<String>);
 
-/// Spawns the thread that reads one container's shim events and calls `at_end` when the container exits.
+/// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the container
+/// exits.
 pub(super) fn listen(
     member: InstanceContainer,
     container: &Container,
@@ -86,8 +88,8 @@ pub(super) fn listen(
     Ok(receiver)
 }
 
-/// Handles shim events until the container exits. Returns the exit status, and the reason if the shim knows
-/// one.
+/// Handles the events of a container's shim until the container exits. Returns the exit status, and the
+/// reason if the shim knows one.
 fn follow(
     id: &InstanceContainer,
     mut shim: ShimEventStream,
@@ -119,14 +121,15 @@ fn follow(
     (lost_exit(), None)
 }
 
-/// A shim's event stream, which reconnects automatically.
+/// The event stream from a container's shim (parent process), which reconnects automatically.
 struct ShimEventStream {
     container: Container,
     events: ContainerEvents,
 }
 
 impl ShimEventStream {
-    /// Returns the next event, or `None` if the shim has exited. A broken connection is reestablished.
+    /// Returns the next event from the container's shim, or `None` if the shim has exited. A broken
+    /// connection is reestablished.
     fn next(&mut self) -> Option<ShimEvent> {
         loop {
             match self.events.next() {
@@ -169,7 +172,7 @@ fn stable(lifecycle: &Lifecycle, id: &InstanceId) -> bool {
     policy.zip(ran).is_some_and(|(policy, ms)| is_stable(&policy, Duration::from_millis(ms)))
 }
 
-/// Converts the runtime's exit status to the model's.
+/// Converts the container runtime's exit status to the [`Exit`] that is reported to the scheduler.
 pub(crate) fn model_exit(exit: &ShimExit) -> Exit {
     Exit {
         code: exit.code,

@@ -65,7 +65,7 @@ pub(crate) struct Config {
     /// Resources available to all tasks combined. Defaults to the whole machine.
     #[serde(default)]
     pub(crate) capacity: Capacity,
-    /// Limits that keep tasks and images from exhausting the machine's disk and memory.
+    /// Limits that keep tasks and container images from exhausting the machine's disk and memory.
     #[serde(default)]
     pub(crate) limits: Limits,
     /// The first host UID and GID mapped into containers. Must be the same on all nodes of a cluster.
@@ -97,8 +97,8 @@ pub(crate) enum Encryption {
     Wireguard,
 }
 
-/// Maximum number of connections per migration. No link needs more, and each uses up to 36 MiB of the agent's
-/// memory.
+/// Maximum number of network connections per migration. No network needs more to be saturated, and each uses
+/// up to 36 MiB of the agent's memory.
 const CONNECTIONS_MAX: u32 = 16;
 
 /// Paths of the CA certificate, node certificate and private key, all PEM-encoded.
@@ -129,11 +129,11 @@ pub(crate) struct Capacity {
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Limits {
-    /// Free space in `data_dir` that images and incoming migrations must leave unused.
+    /// Free space in `data_dir` that container images and incoming migrations must leave unused.
     pub(crate) disk_reserve: Option<MemoryBytes>,
     /// Memory reserved for the system, which tasks can't use.
     pub(crate) memory_reserve: Option<MemoryBytes>,
-    /// Maximum size of one unpacked image.
+    /// Maximum size of one unpacked container image.
     pub(crate) image: Option<MemoryBytes>,
     /// Maximum bytes that one container may write outside its volumes.
     pub(crate) container_files: Option<MemoryBytes>,
@@ -150,7 +150,8 @@ pub(crate) struct MigrationConfig {
     pub(crate) bandwidth: Option<MemoryBytes>,
     /// Maximum number of connections per migration. The default depends on the number of CPUs.
     pub(crate) connections: Option<u32>,
-    /// How thoroughly a task is verified after it is restored on this node.
+    /// How thoroughly a task's restored processes are compared with the dumped ones after a restore on this
+    /// node.
     #[serde(default)]
     pub(crate) verify: VerifyMode,
 }

@@ -1,5 +1,5 @@
-//! Chooses the CRIU that this node uses. Dray's image validation and fix-ups follow CRIU's source, so an untested version is
-//! used only if the operator has allowed it by name.
+//! Chooses the CRIU binary that this node uses. Dray validates and patches CRIU's image files according to
+//! CRIU's source code, so an untested version is used only if the operator has allowed it by name.
 
 use anyhow::{Result, ensure};
 use container_checkpoint::criu::Criu;

@@ -12,8 +12,8 @@ use dray_model::address::ID_RANGE;
 use std::fs;
 use std::ops::Range;
 
-/// Rejects a change of `first_id` while the node has containers, because a new container could get an
-/// existing one's IDs.
+/// Rejects a change of `first_id` (the first host UID and GID mapped into containers) while the node has
+/// containers, because a new container could get an existing one's IDs.
 pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
     let record = config.run_dir.join("first-id");
     let before = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(ID_RANGE);
@@ -28,8 +28,8 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
         .with_context(|| format!("failed to write {}", record.display()))
 }
 
-/// Checks that enough IDs are available for the cluster CIDR. Warns about host users whose subordinate IDs
-/// overlap them.
+/// Checks that there are enough host UIDs and GIDs to give each address in the cluster CIDR its own range.
+/// Warns about host users whose subordinate IDs overlap them.
 pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
     let ids = all(first_id, cidr)?;
     for file in ["/etc/subuid", "/etc/subgid"] {

@@ -1,4 +1,4 @@
-//! Node-wide limits on tasks and images, which leave enough resources for the system and the agent.
+//! Node-wide limits on tasks and container images, which leave enough resources for the system and the agent.
 
 use super::config::Config;
 use super::node_info::{memory_bytes, read};

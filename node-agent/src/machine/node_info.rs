@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Describes this node: capacity, software versions and supported migration engines. `criu` is the CRIU
-/// version, or empty if no usable CRIU is installed.
+/// Describes this node: capacity, software versions and supported dirty-page tracking engines. `criu` is the
+/// CRIU version, or empty if no usable CRIU is installed.
 pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &str) -> Result<NodeInfo> {
     let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
     let machine = ResourceAmounts {

@@ -16,7 +16,8 @@ use std::sync::Arc;
 /// A set of task IP addresses.
 type Addresses = BTreeSet<Ipv4Addr>;
 
-/// Tracks the task IPs of the last catalog in order to detect departed tasks.
+/// Remembers the task IPs in the last version of the workload catalog, in order to detect tasks that have
+/// disappeared.
 #[derive(Debug, Default)]
 pub(super) struct KnownTasks {
     /// The IPs of tasks that may have had a container, and the IPs of all tasks.
@@ -24,18 +25,18 @@ pub(super) struct KnownTasks {
     index: u64,
 }
 
-/// The tasks that have disappeared since the previous catalog.
+/// The tasks that have disappeared since the previous version of the workload catalog.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct DepartedTasks {
-    /// Addresses at which no container is running, at least for now.
+    /// Task IP addresses at which no container is running anymore, at least for now.
     empty: Addresses,
     /// Addresses that no longer belong to any task.
     removed: Addresses,
 }
 
 impl KnownTasks {
-    /// Returns the tasks that have departed since the previous catalog. Ignores an older catalog from a
-    /// lagging scheduler.
+    /// Returns the tasks that have disappeared since the previous version of the workload catalog. Ignores an
+    /// older version from a lagging scheduler.
     pub(super) fn gone(&mut self, catalog: &Catalog) -> DepartedTasks {
         if catalog.index < self.index {
             return DepartedTasks::default();

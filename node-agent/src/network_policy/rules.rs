@@ -1,5 +1,5 @@
-//! Computes the firewall rules, service table, MTU and WireGuard peers from an assignment and a catalog. Does
-//! no I/O.
+//! Computes the firewall rules, service table, MTU and WireGuard peers from the node's assignment (desired
+//! state) and the workload catalog. Does no I/O.
 
 use container_network::{FirewallRules, MTU_MIN, PublishedPort, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
@@ -31,7 +31,8 @@ pub(super) fn keys(catalog: &Catalog, own: Ipv4Addr) -> BTreeMap<Ipv4Addr, Strin
     others.map(|(underlay, node)| (*underlay, node.public_key.clone())).collect()
 }
 
-/// Whether `text` is 32 bytes in base64. One invalid key would make `wg` reject all the others.
+/// Whether `text` is a valid WireGuard key: 32 bytes in base64. One invalid key would make `wg` reject all
+/// the others.
 fn is_key(text: &str) -> bool {
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
     text.strip_suffix('=').is_some_and(|digits| digits.len() == 43 && digits.bytes().all(is_digit))

@@ -30,12 +30,12 @@ use tokio::time::timeout;
 /// Failure message for operations that an agent restart interrupted.
 const AGENT_RESTARTED: &str = "interrupted by a restart of the node agent";
 
-/// How long a restarted agent waits for a shim to respond.
+/// How long a restarted agent waits for a container's shim (parent process) to respond.
 const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before inspecting an instance again when its state could not be determined.
+/// Delay before inspecting a task's containers again when their state could not be determined.
 const REINSPECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Inspects every instance on this node and returns the observed state.
+/// Inspects the containers of every task on this node and returns the observed state.
 pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Result<ObservedState> {
     // Include sidecars: the previous agent may have died while replacing their main container.
     let mut ids = BTreeSet::new();
@@ -51,8 +51,8 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
     Ok(observed)
 }
 
-/// Determines one instance's state from its shims. If that is inconclusive, the node actor is notified later
-/// to inspect it again.
+/// Determines a task instance's state from its containers' shims. If that is inconclusive, the agent's main
+/// loop is notified later to inspect it again.
 pub(crate) async fn inspect(parts: &ActionContext, id: &InstanceId, assignment: &Assignment) -> Instance {
     let machine = &parts.lifecycle.machine;
     let found = async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
@@ -81,7 +81,8 @@ pub(crate) async fn inspect(parts: &ActionContext, id: &InstanceId, assignment: 
     instance
 }
 
-/// The states of the secondary containers that haven't finished. An entry is `None` if its shim has exited.
+/// The states of a task's unfinished sidecars and init containers. An entry is `None` if the container's shim
+/// has exited.
 async fn sidecar_states(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<ShimState>>> {
     let mut states = Vec::new();
     for member in active_containers(machine, id)?.iter().skip(1) {
@@ -111,7 +112,7 @@ fn merge_states(mut main: ShimState, sidecars: &[Option<ShimState>]) -> ShimStat
     main
 }
 
-/// Marks an instance's state as unknown and schedules another inspection. No action may be taken on the
+/// Marks a task instance's state as unknown and schedules another inspection. No action may be taken on the
 /// instance until then.
 fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
     let (lifecycle, id) = (parts.lifecycle.clone(), id.clone());
@@ -179,7 +180,7 @@ fn live(
     instance
 }
 
-/// The observed state of an instance that was migrating to this node.
+/// The observed state of a task instance that was migrating to this node when the agent restarted.
 fn target(stage: InstanceStage, id: &InstanceId, assignment: &Assignment, failure: Option<&str>) -> Instance {
     let mut instance = Instance::new(stage, unix_ms());
     let migration = assignment.migrations.values().find(|m| m.side == Side::Target && m.task.task == id.task);
@@ -192,7 +193,7 @@ fn target(stage: InstanceStage, id: &InstanceId, assignment: &Assignment, failur
     instance
 }
 
-/// The observed state of an instance whose shim or container has exited.
+/// The observed state of a task instance whose container, or its shim (parent process), has exited.
 fn dead(state: Option<&ShimState>) -> Instance {
     let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
     let exit = state.exit.as_ref().map_or_else(lost_exit, model_exit);
@@ -210,7 +211,7 @@ fn failed(message: String) -> Instance {
     instance
 }
 
-/// Deletes the veth links of instances that no longer exist.
+/// Deletes the veth interfaces of task instances that no longer exist.
 async fn sweep_links(machine: &Machine, observed: &ObservedState) {
     let Ok(network) = machine.network() else { return };
     let known: BTreeSet<String> = observed.instances.keys().map(|id| runtime_id(id).to_string()).collect();

@@ -1,4 +1,5 @@
-//! Performs one reconciler action on one instance, and reports the outcome to the node actor.
+//! Performs one reconciler action (such as start, stop or send) on one task instance, and reports the outcome
+//! to the node actor (the agent's main loop).
 //!
 //! Actions are idempotent and can be repeated after a crash, because each step first checks the current
 //! state.
@@ -27,7 +28,7 @@ pub(crate) struct ActionContext {
     pub(crate) probe_locks: ProbeLocks,
 }
 
-/// An action's name for log messages.
+/// A reconciler action's name for log messages.
 pub(crate) fn name(action: &InstanceAction) -> &'static str {
     match action {
         InstanceAction::Start(_) => "start",
@@ -47,7 +48,8 @@ pub(crate) fn name(action: &InstanceAction) -> &'static str {
     }
 }
 
-/// Performs an action and reports the outcome to the node actor.
+/// Performs a reconciler action on a task instance and reports the outcome to the node actor (the agent's
+/// main loop).
 pub(crate) async fn perform(
     parts: ActionContext,
     id: InstanceId,
@@ -133,8 +135,8 @@ pub(crate) async fn perform(
     }
 }
 
-/// Starts a task from its image, or restores it from a checkpoint. The task's exit is not reported until
-/// `told` fires.
+/// Starts a task from its container images, or restores it from a checkpoint. The task's exit is not reported
+/// until `start_reported` fires.
 async fn start(
     parts: &ActionContext,
     id: &InstanceId,
@@ -148,7 +150,8 @@ async fn start(
     restored.with_context(|| format!("failed to restore checkpoint {checkpoint}"))
 }
 
-/// Runs `work` until it completes or is cancelled. The next action cleans up after cancelled work.
+/// Runs `work` until it completes or is cancelled. Whatever cancelled work leaves behind is cleaned up by the
+/// next reconciler action on the task.
 async fn cancellable<F>(cancel: &CancellationToken, work: F) -> Result<()>
 where
     F: Future<Output = Result<()>>,

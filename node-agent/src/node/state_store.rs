@@ -22,21 +22,22 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// On-disk store for the node's cluster membership, assignment and log position.
+/// On-disk store for the node's cluster membership, its assignment (desired state) and the assignment's Raft
+/// log position.
 #[derive(Debug)]
 pub(crate) struct StateStore {
     dir: PathBuf,
     run_dir: PathBuf,
     boot_id: String,
-    /// The membership last synced to disk by this process, used to skip redundant writes.
+    /// The cluster membership that this process last synced to disk, used to skip redundant writes.
     synced: Mutex<Option<Membership>>,
 }
 
-/// The node's persisted state: its cluster membership and its last assignment.
+/// The node's persisted state: its cluster membership and its last assignment (desired state).
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct PersistedState {
     pub(crate) membership: Membership,
-    /// The last assignment accepted since the machine booted.
+    /// The last assignment (desired state) that the node has accepted from a leader since the machine booted.
     pub(crate) assignment: Assignment,
 }
 
@@ -45,7 +46,8 @@ pub(crate) struct PersistedState {
 pub(crate) struct Membership {
     /// The node's addressing in the overlay network. `None` until the node has joined.
     pub(crate) place: Option<NodeAddressing>,
-    /// Lease duration in milliseconds. Zero until known.
+    /// Duration of the node's lease (its right to run containers without leader contact), in milliseconds.
+    /// Zero until known.
     pub(crate) lease_ms: u64,
 }
 
@@ -57,7 +59,8 @@ struct AssignmentFile {
 }
 
 impl StateStore {
-    /// Opens the store. `dir` is created with root-only access; `run_dir` must already exist.
+    /// Opens the node's state directories. `dir` is created with root-only access; `run_dir` must already
+    /// exist.
     pub(crate) fn open(dir: PathBuf, run_dir: PathBuf) -> Result<StateStore> {
         private_dir(&dir)?;
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
@@ -77,8 +80,8 @@ impl StateStore {
         self.run_dir.join("assignment.json")
     }
 
-    /// Reads the persisted state, or an empty one if there is none. The assignment's generation is reset to
-    /// zero, because no leader has confirmed it.
+    /// Reads the node's persisted state, or an empty one if there is none. The generation (version) of the
+    /// stored assignment is reset to zero, which marks it as not yet confirmed by a leader.
     pub(crate) fn read(&self) -> Result<PersistedState> {
         let membership: Membership = read(&self.membership_path())?.unwrap_or_default();
         let accepted = read::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
@@ -92,13 +95,14 @@ impl StateStore {
         Ok(PersistedState { membership, assignment: Assignment { generation: 0, position, ..assignment } })
     }
 
-    /// Durably writes an assignment's log position so that it survives a reboot. Blocks on fsync.
+    /// Durably writes the Raft log position of the node's assignment, so that it survives a reboot. Blocks on
+    /// fsync.
     pub(crate) fn write_position(&self, position: &LogPosition) -> Result<()> {
         replace(&self.position_path(), position, replace_file_durably)
     }
 
-    /// Persists the state. Each file is replaced atomically, and a failure to write one doesn't prevent
-    /// writing the other.
+    /// Persists the node's assignment and cluster membership, each in its own file. Each file is replaced
+    /// atomically, and a failure to write one doesn't prevent writing the other.
     pub(crate) fn write(&self, page: &PersistedState) -> Result<()> {
         let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: page.assignment.clone() };
         let written = replace(&self.assignment_path(), &accepted, replace_file);

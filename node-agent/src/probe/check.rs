@@ -19,8 +19,8 @@ pub(super) fn is_frozen(machine: &Machine, id: &InstanceContainer) -> bool {
     machine.cgroups.instance(&runtime_id(id)).is_frozen().unwrap_or_default()
 }
 
-/// Runs one health check. Dropping the future aborts the check. `turn` is released only after the check is
-/// fully cleaned up.
+/// Runs one health check. Dropping the future aborts the check. The probe lock `guard`, which holds off
+/// migrations, is released only after the check is fully cleaned up.
 pub(super) async fn run_check(
     machine: &Machine,
     (id, ip): (&InstanceContainer, Ipv4Addr),

@@ -18,8 +18,8 @@ const MAX_OUTPUT_BYTES: usize = 200;
 /// Maximum number of characters of a command name shown in messages.
 const MAX_DISPLAY_CHARS: usize = 60;
 
-/// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. `turn` is
-/// released only after the command has exited.
+/// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. The probe lock
+/// `guard`, which holds off migrations, is released only after the command has exited.
 pub(super) async fn run(
     machine: &Machine,
     id: &InstanceContainer,
@@ -54,7 +54,7 @@ pub(super) async fn run(
     }
 }
 
-/// The socket to the exec helper process. Dropping it kills the command.
+/// The socket to the helper process that runs an exec probe's command. Dropping it kills the command.
 struct KillOnDrop(OwnedFd);
 
 impl Drop for KillOnDrop {
@@ -91,7 +91,8 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     }
 }
 
-/// Reads the available output into `said`, up to [`MAX_OUTPUT_BYTES`]. Returns false at end of file.
+/// Reads a probe command's available output into `captured`, up to [`MAX_OUTPUT_BYTES`]. Returns false at end
+/// of file.
 fn read_output(output: &mut File, captured: &mut Vec<u8>) -> bool {
     let mut buffer = [0; 4096];
     let count = output.read(&mut buffer).unwrap_or_default();

@@ -8,15 +8,18 @@ use dray_model::ids::InstanceId;
 use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// One probe lock per instance. Cheap to clone.
+/// One lock per task instance that keeps its health probes from overlapping with a migration or checkpoint.
+/// Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProbeLocks(InstanceMap<Weak<Mutex<()>>>);
 
-/// Holds an instance's probe lock until dropped.
+/// Holds the lock that keeps a task's health probes and its migrations or checkpoints from overlapping, until
+/// dropped.
 pub(crate) type ProbeGuard = OwnedMutexGuard<()>;
 
 impl ProbeLocks {
-    /// Acquires an instance's probe lock.
+    /// Acquires the lock that keeps a task instance's health probes and its migrations or checkpoints from
+    /// overlapping.
     pub(crate) async fn lock(&self, id: &InstanceId) -> ProbeGuard {
         self.mutex_for(id).lock_owned().await
     }

@@ -20,14 +20,15 @@ pub(crate) fn save_health(machine: &Machine, id: &impl ContainerName, record: &H
     let path = path(machine, id);
     let write = || -> Result<()> {
         let text = serde_json::to_vec(record)?;
-        replace_file(&path, &text).with_context(|| format!("write {}", path.display()))
+        replace_file(&path, &text).with_context(|| format!("failed to write {}", path.display()))
     };
     if let Err(error) = write() {
         tracing::warn!(instance = %id, "failed to save probe results: {error:#}");
     }
 }
 
-/// Extends a container's start period by `by`, the time for which it was paused.
+/// Extends the start period of a container's health probes by `by`, the time for which the container was
+/// paused.
 pub(crate) fn extend_start_period(machine: &Machine, id: &InstanceContainer, by: Duration) {
     let Some(mut record) = load_health(machine, id) else { return };
     record.results.since_ms += u64::try_from(by.as_millis()).unwrap_or_default();
@@ -44,7 +45,8 @@ pub(crate) fn task_health(machine: &Machine, id: &InstanceId) -> HealthStatus {
     task_health_with(machine, id, None)
 }
 
-/// A task's aggregated health, using `known` for one container whose results may not have been written.
+/// A task's health, aggregated over its containers. `known` supplies the status of one container whose probe
+/// results may not have been written to disk.
 pub(super) fn task_health_with(
     machine: &Machine,
     id: &InstanceId,

@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result};
 use container_checkpoint::PAGE_BYTES;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A task may grow during migration, so it may send this multiple of its declared size, plus
-/// [`GROWTH_ALLOWANCE_BYTES`].
+/// A task's memory may grow during its migration, so the source may send this multiple of the size that it
+/// declared, plus [`GROWTH_ALLOWANCE_BYTES`].
 const MAX_GROWTH_FACTOR: u64 = 4;
-/// Bytes that any task may send in addition to [`MAX_GROWTH_FACTOR`] times its declared size.
+/// Bytes that a migration's source may send in addition to [`MAX_GROWTH_FACTOR`] times the size that it
+/// declared for the task.
 const GROWTH_ALLOWANCE_BYTES: u64 = 1 << 30;
 
 /// Total bytes of memory reserved for incoming migrations. Cheap to clone.
@@ -27,7 +28,7 @@ pub(super) struct MemoryReservation {
 }
 
 impl MemoryBudget {
-    /// Reserves memory for a task with a declared size of `needs_bytes`.
+    /// Reserves memory for an incoming migration whose source declared that the task uses `needs_bytes`.
     pub(super) fn reserve(&self, needs_bytes: u64) -> Result<MemoryReservation> {
         let available = available()?;
         let mut shared = self.lock();
@@ -47,15 +48,16 @@ impl Drop for MemoryReservation {
     }
 }
 
-/// Computes the size of a reservation: twice the task's declared size, if available. Memory that was already
-/// received counts both as reserved and as no longer free, so the result may be too small but never too
-/// large.
+/// Computes how much memory to reserve for an incoming task: twice its declared size, if available. Memory
+/// that other migrations have already received counts both as reserved and as no longer free, so the result
+/// may be too small but never too large.
 fn reservation_size(available: u64, shared: u64, needs_bytes: u64) -> u64 {
     let rest = (available / 2).saturating_sub(shared);
     needs_bytes.saturating_mul(2).min(rest) / PAGE_BYTES * PAGE_BYTES
 }
 
-/// Returns the maximum number of bytes that a well-behaved source sends for a task of `needs_bytes`.
+/// Returns the maximum number of bytes that a well-behaved migration source sends for a task with a declared
+/// size of `needs_bytes`.
 pub(super) fn max_transfer_bytes(needs_bytes: u64) -> u64 {
     needs_bytes.saturating_mul(MAX_GROWTH_FACTOR).saturating_add(GROWTH_ALLOWANCE_BYTES)
 }

@@ -1,5 +1,6 @@
-//! Implements `verify: contents` for files and volumes on the target. The shim verifies memory after
-//! restoring the processes.
+//! Implements `verify: contents` on a migration's target: compares the received files and volumes with the
+//! source's checksums. Memory is verified separately, by the container's shim after it has restored the
+//! processes.
 
 use super::unpack::ArchiveDestination;
 use crate::instance::{dump_dir, list_containers, volumes};
@@ -45,7 +46,8 @@ pub(super) fn verify(
     Ok(())
 }
 
-/// Finds a received archive that requires verification but has no checksums.
+/// Finds a received archive (a task's files or a volume) that must be verified, but for which the migration's
+/// source sent no checksums.
 fn find_without_checksums<'a>(
     mut arrived: impl Iterator<Item = &'a Archive>,
     expected: &TreeChecksums,

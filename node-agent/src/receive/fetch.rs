@@ -1,4 +1,5 @@
-//! Post-copy on the target: fetches the memory that is still on the source and passes it to the task's pager.
+//! Post-copy on a migration's target: fetches the memory that is still on the source node and passes it to
+//! the task's pager (userfaultfd handler).
 //!
 //! ```text
 //! pager --requests--> agent --two streams (urgent, background)--> source
@@ -35,19 +36,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-/// Delay before reconnecting to the source.
+/// Delay before reconnecting to the migration's source node to fetch post-copy pages.
 const SOURCE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Polling interval for a sidecar whose restore has not started yet.
+/// Interval at which the post-copy fetcher checks whether CRIU has started to restore a sidecar.
 const SIDECAR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Timeout for a response from the source.
+/// Timeout for the migration's source node to respond to a request for memory pages.
 const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of outstanding page requests per stream. Further requests queue in the pager.
+/// Maximum number of outstanding memory page requests per stream to the migration's source. Further requests
+/// queue in the pager (userfaultfd handler).
 const MAX_PENDING_REQUESTS: usize = 1024;
 
-/// Why a post-copy fetch session failed.
+/// Why fetching post-copy memory pages from the migration's source failed.
 enum FetchError {
-    /// The remaining memory is permanently lost.
+    /// The memory that has not been fetched from the migration's source yet is permanently lost.
     Lost(String),
     /// A transient failure that can be retried.
     Transient(anyhow::Error),
@@ -59,7 +61,8 @@ impl<E: Into<anyhow::Error>> From<E> for FetchError {
     }
 }
 
-/// Classifies a gRPC error from the source as memory loss or a transient failure.
+/// Classifies a gRPC error from the migration's source as permanent loss of the task's memory or as a
+/// transient failure.
 fn classify(status: &Status) -> FetchError {
     match status.code() {
         Code::NotFound | Code::DataLoss => FetchError::Lost(status.message().to_owned()),
@@ -67,8 +70,8 @@ fn classify(status: &Status) -> FetchError {
     }
 }
 
-/// Starts fetching an instance's missing memory in the background. Does nothing unless its migration allows
-/// post-copy.
+/// Starts fetching a restored task's missing memory from the migration's source in the background. Does
+/// nothing unless the migration allows post-copy.
 pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
     let (target, id) = (target.clone(), id.clone());
     tokio::spawn(async move {
@@ -88,8 +91,8 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
     });
 }
 
-/// Finds the post-copy migration that brought an instance to this node. It stays in the assignment for as
-/// long as the source must keep the memory.
+/// Finds the post-copy migration that brought a task instance to this node. It stays in the node's assignment
+/// (desired state) for as long as the source node must keep the task's memory.
 fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
     let ours = |m: &&MigrationAssignment| {
         let task = &m.task;
@@ -98,13 +101,14 @@ fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignm
     assignment.migrations.values().find(ours).cloned()
 }
 
-/// Returns whether a leader has declared the source lost. The persisted assignment doesn't count.
+/// Returns whether a leader has declared the source node of the task's post-copy migration lost. An
+/// assignment loaded from disk doesn't count, because it may be stale.
 fn is_source_lost(assignment: &Assignment, id: &InstanceId) -> bool {
     let lost = incoming(assignment, id).is_none_or(|migration| migration.peer_lost);
     lost && assignment.generation > 0
 }
 
-/// Fetches pages until the container has all of its memory or is gone.
+/// Fetches memory pages from the migration's source until the container has all of its memory or is gone.
 async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) {
     let id = &member.instance;
     while let Some(container) = paging_container(target, member).await {
@@ -124,13 +128,13 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
         if let Some(reason) = lost
             && let Err(error) = report_memory_lost(&container, &reason).await
         {
-            tracing::warn!(instance = %id, "failed to notify the pager of lost memory: {error:#}");
+            tracing::warn!(instance = %id, "failed to tell the container's page fault handler that its memory is lost: {error:#}");
         }
         tokio::time::sleep(SOURCE_RETRY_DELAY).await;
     }
 }
 
-/// Returns the container if a pager is populating its memory, or is about to.
+/// Returns the container if a pager (userfaultfd handler) is populating its memory, or is about to.
 async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> Option<Container> {
     loop {
         let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else { return None };
@@ -141,7 +145,8 @@ async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> O
     }
 }
 
-/// Notifies the pager that the remaining memory is lost.
+/// Notifies the container's pager (userfaultfd handler) that the memory not yet fetched from the migration's
+/// source is lost.
 async fn report_memory_lost(container: &Container, reason: &str) -> Result<()> {
     let line = register_async(container.supply_pages()?)?;
     send_to_pager(&line, PageResponse::Lost { reason }).await?;
@@ -159,7 +164,8 @@ async fn send_to_pager(line: &AsyncFd<PagerConnection>, supply: PageResponse<'_>
     line.async_io(Interest::WRITABLE, |line| line.send_response(supply)).await
 }
 
-/// Serves the pager's page requests from the source until the pager disconnects.
+/// Answers the page requests of a container's pager (userfaultfd handler) with pages from the migration's
+/// source, until the pager disconnects.
 async fn session(
     target: &MigrationTarget,
     (container, number): (&Container, u32),
@@ -195,7 +201,7 @@ async fn session(
     }
 }
 
-/// A page request stream to the source. Responses arrive in request order.
+/// A stream of memory page requests to the migration's source node. Responses arrive in request order.
 struct PageStream {
     /// Index of the container whose memory is fetched.
     container: u32,
@@ -219,7 +225,7 @@ impl PageStream {
         let opened = source.pages(ReceiverStream::new(stream));
         let opened = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, opened)
             .await
-            .context("timed out opening a page stream to the source")?;
+            .context("timed out opening a memory page stream to the migration source")?;
         let responses = opened.map_err(|status| classify(&status))?.into_inner();
         Ok(PageStream { container, requests, responses, pending: VecDeque::new() })
     }
@@ -238,20 +244,23 @@ impl PageStream {
         Ok(())
     }
 
-    /// Passes a response from the source to the pager.
+    /// Passes memory pages from the migration's source to the container's pager (userfaultfd handler).
     async fn handle_response(
         &mut self,
         line: &AsyncFd<PagerConnection>,
         answer: Result<Option<PagesResponse>, Status>,
     ) -> Result<(), FetchError> {
-        let answer =
-            answer.map_err(|status| classify(&status))?.context("the source closed the page stream")?;
-        let want = self.pending.pop_front().context("the source sent an unsolicited page response")?;
+        let answer = answer
+            .map_err(|status| classify(&status))?
+            .context("the migration source closed the memory page stream")?;
+        let want =
+            self.pending.pop_front().context("the migration source sent an unsolicited page response")?;
         Ok(deliver(line, self.container, &want, answer).await?)
     }
 }
 
-/// Sends the pages in a response to the pager. Requested pages that the response omits are zero pages.
+/// Sends the memory pages in the migration source's response to the pager (userfaultfd handler). Requested
+/// pages that the response omits are zero pages.
 async fn deliver(
     line: &AsyncFd<PagerConnection>,
     container: u32,

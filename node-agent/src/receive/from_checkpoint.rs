@@ -1,5 +1,5 @@
-//! Starts a container from a checkpoint instead of its image. The checkpoint file stands in for a migration
-//! source.
+//! Starts a container from a checkpoint instead of its container image. The checkpoint file is replayed as if
+//! a migration's source node were sending it.
 
 use super::MigrationTarget;
 use super::inbox::Inbox;

@@ -27,18 +27,19 @@ use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Maximum number of archives that a source may stream concurrently.
+/// Maximum number of archives (file trees, volumes, CRIU images) that a migration's source may stream
+/// concurrently.
 const OPEN_ARCHIVES_MAX: usize = 64;
 
-/// The data received so far for one incoming task.
+/// The memory pages and files received so far for one task that is migrating to this node.
 pub(crate) struct Inbox {
     target: MigrationTarget,
     incoming: IncomingTask,
     bytes: u64,
     open: BTreeMap<String, ArchiveWorker>,
-    /// Archives whose last chunk has been received, but may not be written yet.
+    /// Archives of the migrating task whose last chunk has been received, but may not be written to disk yet.
     finishing: Vec<ArchiveWorker>,
-    /// State of each file archive between pre-copy rounds.
+    /// Where each of the migrating task's file archives is written, kept from one pre-copy round to the next.
     files: BTreeMap<Archive, ArchiveDestination>,
     metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
@@ -47,10 +48,11 @@ pub(crate) struct Inbox {
     flushing: Option<JoinHandle<()>>,
 }
 
-/// The result of a completed transfer, which is the input to the restore.
+/// The metadata and memory of a fully received migrating task, which are the input to the CRIU restore.
 pub(crate) struct ReceivedTask {
     pub(crate) metadata: TaskMetadata,
-    /// Memory that was sent as pages, by container index. Empty if the CRIU images contain all memory.
+    /// The task's memory that was sent as separate pages, by container index. Empty if the CRIU images
+    /// contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
 }
 
@@ -70,12 +72,14 @@ impl Inbox {
         }
     }
 
-    /// Counts a message's payload bytes in the same way as the source does.
+    /// Adds a migration message's payload to the count of received bytes, which must match the source's count
+    /// of sent bytes.
     pub(crate) fn count(&mut self, request: &MigrateRequest) {
         self.bytes += payload(request);
     }
 
-    /// Passes an archive chunk to the archive's writer thread.
+    /// Passes a received chunk of an archive (file tree, volume or CRIU images) to the thread that writes
+    /// that archive.
     pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
             // A new round of this archive must wait until the previous round is written.
@@ -84,7 +88,7 @@ impl Inbox {
             }
             ensure!(
                 self.open.len() < OPEN_ARCHIVES_MAX,
-                "the source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent archives"
+                "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file archives"
             );
             let archive: Archive = chunk.archive.parse()?;
             let files = self.files.remove(&archive);
@@ -102,7 +106,8 @@ impl Inbox {
         if fed.is_err() { self.drain().await.map(drop) } else { Ok(()) }
     }
 
-    /// Passes pages, or an update about pages, to the page store.
+    /// Passes received memory pages, or an update about them, to the thread that stores the migrating task's
+    /// memory.
     pub(crate) async fn memory(&mut self, command: StoreCommand) -> Result<()> {
         let storing = match self.page_writer.take() {
             Some(storing) => storing,
@@ -115,14 +120,17 @@ impl Inbox {
         self.retain_page_writer(storing, taken).await
     }
 
-    /// Retains the page writer for later messages, or returns its error if its thread has exited.
+    /// Keeps the handle of the thread that stores received memory pages for later messages, or returns the
+    /// thread's error if it has exited.
     async fn retain_page_writer(&mut self, storing: PageWriter, is_running: bool) -> Result<()> {
         if is_running {
             self.page_writer = Some(storing);
             return Ok(());
         }
         let ended = storing.finish().await;
-        Err(ended.err().unwrap_or_else(|| anyhow!("page store thread exited unexpectedly")))
+        Err(ended
+            .err()
+            .unwrap_or_else(|| anyhow!("the thread that stores received memory pages exited unexpectedly")))
     }
 
     /// Waits until all received data has been written. Returns the number of bytes received.
@@ -142,8 +150,8 @@ impl Inbox {
         Ok(self.bytes)
     }
 
-    /// Starts syncing the last round's files to disk in the background, to shorten the sync after the task
-    /// resumes.
+    /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten the sync
+    /// after the task resumes.
     pub(crate) fn flush(&mut self) {
         if self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished()) {
             return;
@@ -161,16 +169,23 @@ impl Inbox {
         }));
     }
 
-    /// Completes the transfer after the last message. Fails if any data is missing.
+    /// Completes the transfer of a migrating task after the source's last message. Fails if any data is
+    /// missing.
     pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Stopwatch) -> Result<ReceivedTask> {
         self.drain().await?;
-        ensure!(self.open.is_empty(), "the source ended the transfer with an incomplete archive");
+        ensure!(
+            self.open.is_empty(),
+            "the migration source ended the transfer with an incomplete file archive"
+        );
         ensure!(self.bytes == sent_bytes, "received {} bytes, but the source sent {sent_bytes}", self.bytes);
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.page_writer {
             for (container, store) in storing.finish().await? {
-                memory.insert(container, store.seal().context("failed to seal the page store")?);
+                memory.insert(
+                    container,
+                    store.seal().context("failed to finalize the received memory pages for the restore")?,
+                );
             }
         }
         clock.lap("receive");
@@ -188,12 +203,15 @@ impl Inbox {
             clock.lap("volumes");
         }
         failpoint::reach(&self.target.machine.config.name, "target-sealed").await?;
-        Ok(ReceivedTask { metadata: self.metadata.context("the source sent no task metadata")?, memory })
+        Ok(ReceivedTask {
+            metadata: self.metadata.context("the migration source sent no task metadata")?,
+            memory,
+        })
     }
 }
 
-/// Syncs a task's volumes to disk and mounts them. Data that the task has synced must not exist only in this
-/// node's page cache.
+/// Syncs a migrating task's received volumes to disk and mounts them. Data that the task fsynced on the
+/// source node must not exist only in this node's page cache.
 async fn complete_volumes(
     machine: &Machine,
     coming: IncomingTask,
@@ -222,14 +240,16 @@ fn mount_volumes(machine: &Machine, coming: &IncomingTask) -> Result<()> {
     Ok(())
 }
 
-/// A worker thread that writes one round of an archive as it arrives.
+/// A worker thread that writes one pre-copy round of an archive (file tree, volume or CRIU images) as it
+/// arrives.
 struct ArchiveWorker {
     archive: Archive,
     chunks: mpsc::Sender<ArchivePart>,
     work: JoinHandle<Result<UnpackedArchive>>,
 }
 
-/// The worker thread exited before the end of the archive. The thread's result has the cause.
+/// The thread that writes a received archive exited before the archive's end. The thread's result has the
+/// cause.
 struct WorkerExited;
 
 impl ArchiveWorker {

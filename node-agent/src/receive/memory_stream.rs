@@ -1,4 +1,4 @@
-//! Receives memory over an additional, parallel connection.
+//! Receives a migrating task's memory over an additional connection, parallel to the migration's main one.
 //!
 //! The pages go into the page store of the running transfer. The end of a pre-copy round is acknowledged once
 //! all earlier pages are stored. The source sends nothing here that must be ordered relative to another
@@ -19,12 +19,13 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// How long to wait for the first pages on the main connection, which create the page store.
+/// How long an additional migration connection waits for the first memory pages to arrive on the main
+/// connection, which creates the store for them.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type StoreSender = mpsc::Sender<StoreCommand>;
 
-/// Handles a parallel memory stream from the source of a running transfer.
+/// Handles an additional, parallel stream of memory pages from the source node of a running migration.
 pub(crate) async fn receive(
     target: MigrationTarget,
     source: NodeName,
@@ -47,7 +48,8 @@ pub(crate) async fn receive(
     Ok(ReceiverStream::new(answers))
 }
 
-/// Looks up the instance that `source` is migrating in this node's assignment.
+/// Looks up, in this node's assignment (desired state), the task instance that the node `source` is migrating
+/// here.
 fn incoming(target: &MigrationTarget, source: &NodeName, start: &MigrateStart) -> Result<InstanceId, Status> {
     let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration: MigrationId = start.migration.parse().map_err(malformed)?;
@@ -71,9 +73,9 @@ async fn receive_pages(
     commands: &StoreSender,
     answer: &mpsc::Sender<Result<MigrateResponse, Status>>,
 ) -> Result<()> {
-    let over = || anyhow!("the page store is closed");
+    let over = || anyhow!("this node no longer accepts memory pages for the migration");
     // The source closes the connection after the last round.
-    while let Some(request) = requests.message().await.context("lost connection to the source")? {
+    while let Some(request) = requests.message().await.context("lost connection to the migration source")? {
         match request.message {
             Some(Message::Pages(pages)) => {
                 let pages = tokio::task::block_in_place(|| decode(pages))?;

@@ -75,8 +75,8 @@ pub(crate) async fn receive(
     Ok(ReceiverStream::new(answers))
 }
 
-/// Parses the task's requirements. Fails if this node doesn't meet them or doesn't support the source's
-/// protocol version.
+/// Parses a migrating task's requirements. Fails if this node doesn't meet them or doesn't support the source
+/// node's migration protocol version.
 fn check_compatibility(
     target: &MigrationTarget,
     incoming: &IncomingMigration,

@@ -19,13 +19,14 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Timeout for a released container to reach the running state.
+/// Timeout for a restored container to reach the running state after it is told to resume.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between attempts to connect a container to the network.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Delay before retrying a failed resume. Short, because clients are waiting.
+/// Delay before retrying to resume a restored container. Short, because its clients are waiting.
 pub(crate) const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Number of attempts to connect a container before the whole resume fails and is retried.
+/// Number of attempts to connect a restored container to the network before the whole resume fails and is
+/// retried.
 const CONNECT_ATTEMPTS: u32 = 5;
 
 /// Resumes a restored container and returns the outcome as an event.
@@ -77,8 +78,8 @@ async fn task_with_lease(target: &MigrationTarget, id: &InstanceId) -> Result<(T
     Ok((task, lease))
 }
 
-/// Resumes a restored container. Returns the time at which the source froze it, in Unix µs. Safe to retry
-/// until the container exits.
+/// Resumes a restored container. Returns the time at which the migration's source node froze it, in Unix µs.
+/// Safe to retry until the container exits.
 pub(super) async fn try_release(
     target: &MigrationTarget,
     id: &InstanceId,
@@ -139,8 +140,8 @@ async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
     machine.blocking(open).await
 }
 
-/// Syncs the container's files to disk. Data that the container synced on the source must be durable on the
-/// target before the migration completes.
+/// Syncs a migrated container's files to disk. Data that the container fsynced on the source node must be
+/// durable on the target before the migration completes.
 async fn sync_files(machine: &Machine, id: &InstanceId) {
     let name = id.clone();
     let synced = machine
@@ -180,7 +181,11 @@ async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<
     for tried in 1.. {
         match network.unblock_ingress(name, ip).await {
             Err(error) if tried < CONNECT_ATTEMPTS => {
-                tracing::warn!(instance = name, tried, "failed to connect container: {error}");
+                tracing::warn!(
+                    instance = name,
+                    tried,
+                    "failed to connect the container to the network: {error}"
+                );
                 tokio::time::sleep(CONNECT_RETRY_DELAY).await;
             }
             lowered => return Ok(lowered?),
@@ -196,7 +201,7 @@ fn run(container: &Container) -> Result<()> {
     let deadline = Instant::now() + RESUME_TIMEOUT;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        match events.next_within(left)?.context("the shim exited")? {
+        match events.next_within(left)?.context("the container's shim exited")? {
             ShimEvent::State { state } => match state.phase {
                 ContainerPhase::Running => return Ok(()),
                 ContainerPhase::Exited => return Err(anyhow!("the container has exited")),

@@ -35,8 +35,8 @@ impl fmt::Display for UnmetRequirement {
     }
 }
 
-/// Parses a task's requirements as serialized by the source. Returns them along with those that this node
-/// doesn't meet.
+/// Parses a task's requirements as serialized by the migration's source node. Returns them along with those
+/// that this node doesn't meet.
 pub(crate) fn check_requirements(
     machine: &Machine,
     needs: &[u8],
@@ -53,8 +53,8 @@ pub(crate) fn check_requirements(
     Ok((needs, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
 }
 
-/// Returns a blocker if this node's CRIU is older than the source's. The scheduler applies the same rule when
-/// it picks a target.
+/// Returns a migration blocker if this node's CRIU is older than the source node's. The scheduler applies the
+/// same rule when it picks a target.
 fn older_criu(here: &str, source: String) -> Option<Blocker> {
     is_older(here, &source).then(|| Blocker::OlderCriu { source, target: here.to_owned() })
 }

@@ -32,12 +32,13 @@ use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
-/// Timeout for CRIU to get from one hook to the next.
+/// Timeout for CRIU to get from one restore hook (a point where it waits for the agent) to the next.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for a shim to report why a restore failed.
+/// Timeout for a container's shim (parent process) to report why a CRIU restore failed.
 const FAILURE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A restore that is prepared while the task still runs on the source, to keep the freeze time short.
+/// A CRIU restore that is prepared while the task still runs on the migration's source node, to keep the
+/// freeze time short.
 pub(crate) struct PreparedRestore {
     target: MigrationTarget,
     id: InstanceId,
@@ -47,7 +48,7 @@ pub(crate) struct PreparedRestore {
     pub(super) secondary_ip: Option<Ipv4Addr>,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
-    /// The task's sidecars, filled in once the source reports which of them are running.
+    /// The task's sidecars, filled in once the migration's source reports which of them are running.
     sidecars: Vec<Sidecar>,
     /// Whether the containers share a PID namespace.
     share_processes: bool,
@@ -67,8 +68,8 @@ struct Sidecar {
 }
 
 impl PreparedRestore {
-    /// Connects to the shim that is waiting for the task. The container's exit is not reported until `told`
-    /// fires.
+    /// Connects to the main container's shim, which is waiting to restore the task. The container's exit is
+    /// not reported until `registered` fires.
     pub(crate) async fn new(
         target: &MigrationTarget,
         id: &InstanceId,
@@ -81,7 +82,7 @@ impl PreparedRestore {
             .machine
             .blocking(move |machine| match machine.runtime.adopt(&runtime_id(&name))? {
                 Adopted::Live(container, _) => Ok(container),
-                Adopted::Dead(_) => bail!("the shim prepared for the restore has exited"),
+                Adopted::Dead(_) => bail!("the container's shim exited while waiting to restore it"),
             })
             .await?;
         let events = watch_after(registered, target.lifecycle.clone(), id.clone(), &container)?;
@@ -102,8 +103,9 @@ impl PreparedRestore {
         })
     }
 
-    /// Gives the instance CPU priority and speeds up cgroup attachment. Called just before the freeze,
-    /// because the setup is slow but must not stay in effect for long.
+    /// Gives the incoming task CPU priority and speeds up moving its processes into their cgroup. Called just
+    /// before the source node freezes the task: the setup is too slow to do during the freeze, but must not
+    /// stay in effect for long.
     pub(crate) async fn prepare_for_freeze(&mut self) {
         if self.fast_cgroup_attach.is_some() {
             return;
@@ -121,8 +123,8 @@ impl PreparedRestore {
         (self.priority, self.fast_cgroup_attach) = poised.await.ok().unzip();
     }
 
-    /// Starts buffering the packets that this node sends to the task, once the source has frozen it. Starting
-    /// earlier would keep packets from the running task.
+    /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
+    /// it. Starting earlier would withhold packets from the task while it still runs.
     pub(crate) async fn on_source_frozen(&mut self) -> Result<()> {
         if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.buffering) {
             // Set the flag first: if the migration is canceled during the kernel call, the packets must still
@@ -206,15 +208,15 @@ impl PreparedRestore {
         Ok(())
     }
 
-    /// Applies the source's metadata about the secondary containers, and starts watching those that will be
-    /// restored.
+    /// Applies the migration source's metadata about the task's sidecars and init containers, and starts
+    /// watching those that will be restored.
     fn register_sidecars(&mut self, note: &TaskMetadata) -> Result<()> {
         let machine = &self.target.machine;
         for member in list_containers(machine, &self.id)?.into_iter().skip(1) {
             let reported = note
                 .secondary_containers
                 .get(&member.name)
-                .with_context(|| format!("the source has no container {}", member.name))?;
+                .with_context(|| format!("the migration source has no container {}", member.name))?;
             if let Some(finished) = &reported.finished {
                 member.record_finished(machine, finished)?;
                 // Release the waiting CRIU. An init container has neither a shim nor a CRIU process on the
@@ -248,8 +250,9 @@ impl PreparedRestore {
         Ok(())
     }
 
-    /// Checks that the restored task is still held by CRIU. This is the last check before the commit, so it
-    /// queries the shim, whose events may not have arrived yet. Returns the verification time in
+    /// Checks that CRIU is still waiting in its last hook with the restored task frozen. This is the last
+    /// check before the migration commits, so it queries the container's shim directly instead of relying on
+    /// events that may not have arrived yet. Returns how long verifying the restored processes took, in
     /// microseconds.
     pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
         for Sidecar { member, container, .. } in &self.sidecars {
@@ -257,7 +260,7 @@ impl PreparedRestore {
             let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
             ensure!(
                 state.held == Some(RestoreHook::PostRestore),
-                "the restore of container {} exited before the commit",
+                "CRIU's restore of container {} ended before the migration was committed",
                 member.name
             );
         }
@@ -268,7 +271,7 @@ impl PreparedRestore {
         }
         Err(failure_reason(&mut self.events)
             .await
-            .unwrap_or_else(|| anyhow!("the restore exited before the commit")))
+            .unwrap_or_else(|| anyhow!("CRIU's restore ended before the migration was committed")))
     }
 
     /// Abandons the restore and forwards the buffered packets to the node that still runs the task.
@@ -325,8 +328,8 @@ async fn connect_namespace(
     Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
 
-/// Resolves the locations of the restored processes' connection peers in the background while the migration
-/// commits.
+/// Looks up which nodes host the TCP peers of a restored task, so that its first packets need not wait for
+/// that. Runs in the background while the migration commits.
 fn resolve_peers(machine: &Machine, pid: i32) {
     let machine = machine.clone();
     tokio::task::spawn_blocking(move || {
@@ -340,8 +343,8 @@ fn resolve_peers(machine: &Machine, pid: i32) {
     });
 }
 
-/// Restarts the flow of queued data on TCP connections within the task. Runs in the background, since TCP
-/// timers would eventually do the same.
+/// Makes a restored task resume sending queued data on the TCP connections between its own processes. Runs in
+/// the background, since TCP timers would eventually do the same.
 fn wake_senders(machine: &Machine, id: &InstanceId) {
     let (machine, id) = (machine.clone(), id.clone());
     tokio::task::spawn_blocking(move || {
@@ -369,7 +372,7 @@ async fn continue_hook(machine: &Machine, container: &Container, hook: RestoreHo
         .await
 }
 
-/// Waits briefly for a shim event that explains why the restore failed.
+/// Waits briefly for an event from the container's shim that explains why the CRIU restore failed.
 async fn failure_reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Option<anyhow::Error> {
     timeout(FAILURE_REASON_TIMEOUT, wait_for_hook(events, RestoreHook::PostRestore)).await.ok()?.err()
 }
@@ -390,7 +393,7 @@ async fn wait_for_hook(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted:
         .map_err(|_| anyhow!("timed out waiting for CRIU to restore the container"))?
 }
 
-/// Fails if the shim event means that the restore cannot continue.
+/// Fails if an event from the container's shim means that the CRIU restore cannot continue.
 fn check(event: &ShimEvent) -> Result<()> {
     match event {
         ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),

@@ -1,4 +1,5 @@
-//! Writes an incoming task's memory to page stores, on a dedicated thread.
+//! Writes an incoming task's memory to page stores (per-container buffers of received memory pages), on a
+//! dedicated thread.
 
 use super::MigrationTarget;
 use super::budget::{MemoryReservation, max_transfer_bytes};
@@ -15,39 +16,42 @@ use std::path::PathBuf;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// A command for the page store thread.
+/// A command for the thread that stores a migrating task's received memory pages.
 pub(crate) enum StoreCommand {
-    /// Validate, decompress and store pages.
+    /// Validate, decompress and store received memory pages.
     Pages(MigratePages),
-    /// Store pages that are already validated and decompressed.
+    /// Store memory pages that are already validated and decompressed.
     Decoded(Pages),
-    /// Discard previously stored pages.
+    /// Discard memory pages that were received earlier in the migration.
     Drop(MigrateDrop),
     /// Mark pages as missing, to be fetched by post-copy.
     Missing(MigrateMissing),
-    /// Discard all state of a process.
+    /// Discard all memory pages and other state received for a process.
     Forget(u32),
-    /// Record the mappings that are excluded from the CRIU images.
+    /// Record which of a process's memory mappings are excluded from the CRIU images, because their pages are
+    /// transferred separately.
     Carried(MigrateCarried),
     /// Reply once all earlier commands have been applied.
     Barrier(oneshot::Sender<()>),
-    /// Stop the thread.
+    /// Stop the thread that stores the received memory pages.
     Stop,
 }
 
-/// Command queues of all page stores that are receiving memory, by instance.
+/// The command queues of the threads that store the received memory pages of incoming migrations, by task
+/// instance.
 pub(super) type ActiveStores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<StoreCommand>>>;
 
-/// Handle to the thread that fills a task's page stores.
+/// Handle to the thread that stores a migrating task's received memory pages.
 pub(super) struct PageWriter {
     commands: mpsc::Sender<StoreCommand>,
     work: JoinHandle<Result<BTreeMap<u32, PageStore>>>,
-    /// Held until the transfer completes.
+    /// The task's share of this node's memory, held until the transfer completes.
     _reservation: MemoryReservation,
     _registration: StoreRegistration,
 }
 
-/// Makes a page store visible to parallel memory streams until dropped.
+/// Lets a migration's additional, parallel connections find the store for its received memory pages, until
+/// dropped.
 struct StoreRegistration {
     stores: ActiveStores,
     id: InstanceId,
@@ -60,7 +64,8 @@ impl Drop for StoreRegistration {
 }
 
 impl PageWriter {
-    /// Starts the page store thread for a task with a declared size of `needs_bytes`.
+    /// Starts the thread that stores the received memory pages of a task with a declared size of
+    /// `needs_bytes`.
     pub(super) fn spawn(target: &MigrationTarget, id: &InstanceId, needs_bytes: u64) -> Result<PageWriter> {
         let share = target.budget.reserve(needs_bytes)?;
         let containers = list_containers(&target.machine, id)?.len() as u64;
@@ -94,18 +99,21 @@ impl PageWriter {
         Ok(PageWriter { commands, work, _reservation: share, _registration: arriving })
     }
 
-    /// Queues a command. Returns `false` if the thread has failed; [`PageWriter::finish`] then returns the error.
+    /// Queues a command for the thread that stores memory pages. Returns `false` if the thread has failed;
+    /// [`PageWriter::finish`] then returns the error.
     pub(super) async fn put(&self, command: StoreCommand) -> bool {
         self.commands.send(command).await.is_ok()
     }
 
-    /// Waits until all queued commands have been applied. Returns `false` if the thread has failed.
+    /// Waits until the thread that stores memory pages has applied all queued commands. Returns `false` if
+    /// the thread has failed.
     pub(super) async fn drain(&self) -> bool {
         let (done, settled) = oneshot::channel();
         self.put(StoreCommand::Barrier(done)).await && settled.await.is_ok()
     }
 
-    /// Stops the thread. Returns the page stores by container index, or the thread's error.
+    /// Stops the thread that stores memory pages. Returns the received pages by container index, or the
+    /// thread's error.
     pub(super) async fn finish(self) -> Result<BTreeMap<u32, PageStore>> {
         // If the thread has already exited, its result has the cause.
         let _ = self.commands.send(StoreCommand::Stop).await;
@@ -113,17 +121,19 @@ impl PageWriter {
     }
 }
 
-/// A task's page stores, one per container.
+/// The stores for a migrating task's received memory pages, one per container.
 struct TaskStores {
     stores: BTreeMap<u32, PageStore>,
     dir: PathBuf,
     containers: u64,
-    /// Maximum bytes that each store may keep in RAM.
+    /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
+    /// disk.
     store_bytes: u64,
 }
 
 impl TaskStores {
-    /// Returns the page store of a process's container, and the process's PID within that container.
+    /// Returns the store for the received memory pages of a process's container, and the process's PID within
+    /// that container.
     fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
         ensure!(
@@ -174,7 +184,8 @@ fn write(memory: &mut TaskStores, pages: Pages) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the source has sent far more memory than it declared, which could fill this node's disk.
+/// Fails if the migration's source has sent far more memory than it declared, which could fill this node's
+/// disk.
 fn check_size_limit<'a>(stores: impl IntoIterator<Item = &'a PageStore>, needs_bytes: u64) -> Result<()> {
     let (bytes, most) =
         (stores.into_iter().map(PageStore::bytes).sum::<u64>(), max_transfer_bytes(needs_bytes));

@@ -22,13 +22,14 @@ pub(super) struct SourceFailed(String);
 /// Channel for responses to the migration source.
 pub(crate) type ResponseSender = mpsc::Sender<Result<MigrateResponse, Status>>;
 
-/// Sends a response to the source. A disconnected source is ignored, because the Raft log decides the
-/// migration's outcome.
+/// Sends a response to the migration's source node. A disconnected source is ignored, because the migration's
+/// outcome is decided by the commit or abort in the Raft log.
 pub(crate) async fn respond(responses: &ResponseSender, message: migrate_response::Message) {
     let _ = responses.send(Ok(MigrateResponse { message: Some(message) })).await;
 }
 
-/// Receives all messages up to `End`, and writes their data where the restore expects it.
+/// Receives all messages of a migration stream up to `End`, and writes their data where the CRIU restore
+/// expects it.
 pub(crate) async fn receive_all(
     mut inbox: Inbox,
     ready: &mut PreparedRestore,
@@ -38,9 +39,10 @@ pub(crate) async fn receive_all(
 ) -> Result<ReceivedTask> {
     let mut between_rounds = true;
     loop {
-        let request = requests.next().await.context("the source's stream ended unexpectedly")?;
-        let request = request
-            .map_err(|status| anyhow!("the source's stream failed: {}", agent_error_message(&status)))?;
+        let request = requests.next().await.context("the migration source's stream ended unexpectedly")?;
+        let request = request.map_err(|status| {
+            anyhow!("the migration source's stream failed: {}", agent_error_message(&status))
+        })?;
         inbox.count(&request);
         if std::mem::take(&mut between_rounds) {
             // Reset the timer for each round, so that the final timings cover only the data sent during the
@@ -75,7 +77,7 @@ pub(crate) async fn receive_all(
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,
             Some(Message::Failure(failure)) => bail!(SourceFailed(failure)),
-            Some(Message::Start(_)) => bail!("the source sent a duplicate start message"),
+            Some(Message::Start(_)) => bail!("the migration source sent a duplicate start message"),
             None => bail!("the source sent a message that this agent version does not support"),
         }
     }

@@ -1,4 +1,4 @@
-//! Writes a migrating task's file trees and volumes on the target, round by round.
+//! Writes a migrating task's file trees and volumes to the target node's disk, one pre-copy round at a time.
 
 use super::budget::max_transfer_bytes;
 use crate::failpoint;
@@ -25,30 +25,33 @@ use tokio::runtime::Handle;
 
 /// Number of UIDs, and of GIDs, in a container's ID range.
 const IDS_PER_CONTAINER: u32 = 65_536;
-/// Maximum size of the task metadata, in bytes. Each external connection takes about 130 bytes, and a task
-/// can have 32,768 of them.
+/// Maximum size of a migrating task's metadata, in bytes. It lists the task's external network connections:
+/// up to 32,768, at about 130 bytes each.
 const METADATA_BYTES_MAX: u64 = 8 << 20;
-/// Maximum size of the checksum list, in bytes. It takes about 100 bytes per file plus 30 per MiB of data.
+/// Maximum size of the list of file checksums that a migration's source sends, in bytes. It takes about 100
+/// bytes per file plus 30 per MiB of data.
 const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 
-/// The result of unpacking one round of an archive.
+/// The result of unpacking one pre-copy round of an archive (a file tree, volume or metadata that a
+/// migration's source sends).
 pub(crate) enum UnpackedArchive {
     Metadata(TaskMetadata),
     Checksums(TreeChecksums),
-    /// Files were written. The destination is kept for the next round.
+    /// Files were written. Holds their destination, which the next pre-copy round reuses.
     Files(ArchiveDestination),
 }
 
-/// The destination that successive rounds of an archive are written to.
+/// Where a migration's target writes the successive pre-copy rounds of one file tree or volume.
 #[derive(Debug)]
 pub(crate) enum ArchiveDestination {
     /// A directory tree.
     Tree(Tree),
-    /// A volume image, written block by block.
+    /// A volume's disk image, written block by block.
     Blocks(container_volume::BlockReceiver),
 }
 
-/// Unpacks one round of an archive. `files` is `None` in the first round.
+/// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task). `files` is
+/// the previous round's destination, or `None` in the first round.
 pub(crate) fn unpack_round(
     machine: &Machine,
     coming: &IncomingTask,
@@ -107,7 +110,8 @@ pub(crate) fn unpack_round(
     Ok(UnpackedArchive::Files(files))
 }
 
-/// Opens the destination for the first round of an archive.
+/// Opens the directory or disk image that an incoming archive is written to. Called in the first pre-copy
+/// round.
 fn open(
     machine: &Machine,
     coming: &IncomingTask,
@@ -128,7 +132,7 @@ fn open(
     Ok(ArchiveDestination::Blocks(container_volume::BlockReceiver::open(&home.incoming_image(), size_bytes)?))
 }
 
-/// Returns the file types and owners that an archive may contain.
+/// Returns the file types and owners that an archive received from a migration's source may contain.
 fn allowed(
     machine: &Machine,
     who: FileOwnership,
@@ -164,8 +168,9 @@ fn volume(machine: &Machine, coming: &IncomingTask, name: &str) -> Result<(Local
     Ok((home, assigned.size_bytes))
 }
 
-/// Returns the size limit for one file tree. The limit is generous, because the source's declared size is an
-/// estimate and the task may grow, but it keeps a misbehaving source from filling this node's disk.
+/// Returns the size limit for one incoming file tree. The limit is generous, because the size that the source
+/// node declares is an estimate and the task may grow, but it keeps a misbehaving source from filling this
+/// node's disk.
 fn size_limit(machine: &Machine, needs: &TargetRequirements, archive: &Archive) -> Result<u64> {
     Ok(match archive {
         Archive::Metadata => METADATA_BYTES_MAX,
@@ -181,31 +186,31 @@ fn size_limit(machine: &Machine, needs: &TargetRequirements, archive: &Archive) 
 /// A task that this node is receiving.
 #[derive(Debug, Clone)]
 pub(crate) struct IncomingTask {
-    /// The task's instance on this node.
+    /// Identifies the task's instance (task ID and fencing epoch) on this node.
     pub(crate) id: InstanceId,
     /// Determines the previous and new owners of the task's files.
     pub(crate) ownership: FileOwnership,
-    /// The task's requirements, as declared by the source.
+    /// What the task needs from this node, as declared by the migration's source.
     pub(crate) needs: TargetRequirements,
     /// The task's volumes, as assigned on this node.
     pub(crate) volumes: Vec<VolumeAssignment>,
-    /// Verification mode from the migration parameters. `None` for a checkpoint, where checksums are
-    /// optional.
+    /// How the migration verifies the restored task. `None` when restoring from a checkpoint, where checksums
+    /// are optional.
     pub(crate) verify: Option<Verification>,
 }
 
 /// The UID and GID ranges that own an incoming task's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileOwnership {
-    /// The task's address on this node, from which its ID range is derived.
+    /// The task's IP address, from which its range of host UIDs and GIDs is derived.
     pub(crate) ip: Ipv4Addr,
-    /// For a checkpoint: the start of the ID range that owned the files, which may be that of another task or
-    /// cluster.
+    /// When restoring from a checkpoint: the first host UID and GID of the range that owned the files when it
+    /// was taken. The range may be that of another task or cluster.
     pub(crate) previous_first_id: Option<u32>,
 }
 
-/// Changes the owners of all files from one ID range to another. Iterative, because a container can nest
-/// directories deeply enough to overflow the stack.
+/// Changes the owners of all files under `dir` from one UID/GID range to another. Iterative, because a
+/// container can nest directories deeply enough to overflow the stack.
 fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
     let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {

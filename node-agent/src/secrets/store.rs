@@ -28,7 +28,7 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The plaintext values of each secret or config source.
+/// The plaintext values of each secret or config that a container refers to.
 pub(super) type SecretValues = BTreeMap<SecretRef, SecretContent>;
 
 /// The mounts and environment file through which a container receives its secrets.
@@ -59,8 +59,8 @@ impl SecretStore {
         SecretContent::decode(fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice()).ok()
     }
 
-    /// Whether a container's stored values differ from the versions that it is pinned to. False if nothing is
-    /// stored.
+    /// Whether a container's stored secret and config values differ from the versions that its spec refers
+    /// to. False if nothing is stored.
     pub(super) fn is_outdated(&self, id: &InstanceId, container: &Container) -> bool {
         let dir = self.dir(id, container);
         dir.exists() && container.sources().any(|source| !cache_file(&dir, source).exists())
@@ -115,8 +115,8 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
     mounted.with_context(|| format!("failed to mount a tmpfs at {}", dir.display()))
 }
 
-/// The cache path for a source. Its pin covers the secret's name, keys and values, so it identifies the
-/// content.
+/// Returns the path at which a secret or config is cached. The file is named after the reference's `pin`, a
+/// hash of the secret's name, keys and values, so the path identifies the content.
 fn cache_file(dir: &Path, source: &SecretRef) -> PathBuf {
     dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
 }
@@ -137,7 +137,7 @@ fn variables(container: &Container, contents: &SecretValues) -> Result<Vec<u8>> 
     Ok(bytes)
 }
 
-/// Writes one entry of a container's `files` list to the tmpfs.
+/// Writes one secret or config mount (an entry of a container's `files` list) to the tmpfs.
 struct Writer<'a> {
     file: &'a SecretFile,
     content: &'a SecretContent,
@@ -152,8 +152,8 @@ impl Writer<'_> {
         if has_content(path, value) { Ok(()) } else { self.overwrite(path, value) }
     }
 
-    /// Writes one file per key. Each is replaced atomically, so a reader sees either the old or the new
-    /// content.
+    /// Writes one file per key of the secret or config. Each is replaced atomically, so a reader sees either
+    /// the old or the new content.
     fn write_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         self.set_owner_and_mode(dir, 0o755)?;

@@ -1,4 +1,5 @@
-//! Page accounting: tracks which pages of each process the target has, and which it still needs.
+//! Page accounting: tracks which memory pages of each process a migration's target has, and which it still
+//! needs.
 //!
 //! After a page is sent, it may be unmapped, released to the kernel or zeroed. The target must drop such a
 //! page, or it would restore data that the task has discarded. This module does no I/O; [`super::memory`]
@@ -7,8 +8,8 @@
 use container_checkpoint::Ranges;
 use std::collections::BTreeMap;
 
-/// Page accounting for all processes of a task, keyed by process number (container index and PID within the
-/// container).
+/// Tracks which memory pages the migration's target has, for all processes of a task. Keyed by process number
+/// (container index and PID within the container).
 #[derive(Debug, Default)]
 pub(super) struct PageAccounting {
     processes: BTreeMap<u32, ProcessPages>,
@@ -18,13 +19,13 @@ pub(super) struct PageAccounting {
 struct ProcessPages {
     /// Host PID.
     pid: i32,
-    /// Pages that the target has.
+    /// Memory pages that the migration's target already has.
     on_target: Ranges,
     /// Dirty pages that have not been sent yet.
     pending: Ranges,
-    /// Mappings whose pages the agent transfers itself, and which CRIU must therefore skip.
+    /// Memory mappings whose pages the node agent transfers itself, and which CRIU must therefore skip.
     carried: Ranges,
-    /// Resident bytes in the `carried` mappings.
+    /// Resident bytes in the memory mappings that the node agent transfers itself (`carried`).
     present_bytes: u64,
 }
 
@@ -35,27 +36,28 @@ pub(super) struct ScannedProcess<'a> {
     pub(super) process: u32,
     /// Host PID.
     pub(super) pid: i32,
-    /// Whether the process is new, or has called `exec`, since the last scan.
+    /// Whether the process is new, or has called `exec`, since the last dirty page scan.
     pub(super) fresh: bool,
-    /// All pages present in the process.
+    /// All memory pages that the scan found present in the process.
     pub(super) present: &'a Ranges,
     /// Pages dirtied since the last scan.
     pub(super) written: &'a Ranges,
-    /// The mappings that contain the scanned pages.
+    /// The memory mappings that contain the scanned pages. The node agent transfers these instead of CRIU.
     pub(super) carried: &'a Ranges,
 }
 
-/// An instruction to the target to discard pages that it has received.
+/// An instruction to a migration's target to discard memory pages that it has received.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Invalidation {
     /// Discard all pages of a process, which has exited or been replaced.
     Forget(u32),
-    /// Discard the given pages of a process.
+    /// Discard the given memory pages of a process.
     Drop(u32, Ranges),
 }
 
 impl PageAccounting {
-    /// Records a scan of all processes. Returns the invalidations to send to the target.
+    /// Records a dirty page scan of all of the task's processes. Returns the instructions that make the
+    /// migration's target discard pages that no longer exist.
     pub(super) fn record_scan(&mut self, scan: &[ScannedProcess<'_>]) -> Vec<Invalidation> {
         let mut invalidations = Vec::new();
         let is_there = |process: &u32| scan.iter().any(|seen| seen.process == *process && !seen.fresh);
@@ -75,14 +77,15 @@ impl PageAccounting {
         invalidations
     }
 
-    /// Returns the pages to send, as (process number, host PID, pages) for each process.
+    /// Returns the dirty pages that have not been sent yet, as (process number, host PID, pages) for each
+    /// process.
     pub(super) fn pending(&self) -> Vec<(u32, i32, Ranges)> {
         let pending = self.processes.iter().filter(|(_, book)| !book.pending.is_empty());
         pending.map(|(process, book)| (*process, book.pid, book.pending.clone())).collect()
     }
 
-    /// Defers all pending pages to post-copy and returns them. They count as present on the target from now
-    /// on.
+    /// Leaves all unsent dirty pages for post-copy and returns them. From now on, they count as present on
+    /// the migration's target.
     pub(super) fn defer_pending(&mut self) -> Vec<(u32, Ranges)> {
         for book in self.processes.values_mut() {
             book.on_target = book.on_target.union(&book.pending);
@@ -95,13 +98,15 @@ impl PageAccounting {
         self.processes.values().map(|book| book.pending.bytes()).sum()
     }
 
-    /// Returns the task's resident bytes in the mappings that the agent transfers.
+    /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
+    /// of CRIU.
     pub(super) fn present_bytes(&self) -> u64 {
         self.processes.values().map(|book| book.present_bytes).sum()
     }
 
-    /// Records that the pages in `tried` were read and that the non-zero ones were `record_sent`. Returns the
-    /// invalidation for pages that have become zero.
+    /// Records that the memory pages in `tried` were read, and that the non-zero ones (`sent`) were sent.
+    /// Returns an instruction for the migration's target to discard its copies of pages that have become
+    /// zero.
     pub(super) fn record_sent(
         &mut self,
         process: u32,
@@ -114,7 +119,8 @@ impl PageAccounting {
         book.drop(process, |there| there.intersect(&tried.subtract(sent)))
     }
 
-    /// Returns the mappings that CRIU must skip, for each process that has any.
+    /// Returns the memory mappings that CRIU must skip because the node agent transfers them, for each
+    /// process that has any.
     pub(super) fn carried(&self) -> impl Iterator<Item = (u32, &Ranges)> {
         let carried = self.processes.iter().filter(|(_, book)| !book.carried.is_empty());
         carried.map(|(process, book)| (*process, &book.carried))

@@ -35,13 +35,14 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// A freeze that lasts this long is reported to the leader, which starts its deadline for frozen tasks. A
-/// shorter freeze is reported only after the dump, because reporting takes time.
+/// How long a container must have been frozen before the freeze is reported to the leader, which then starts
+/// its deadline for frozen tasks. A shorter freeze is reported only after the CRIU dump, because reporting
+/// takes time.
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The result that the dump thread sends once the dump is complete.
+/// What the thread that runs CRIU reports once the container's dump is complete.
 pub(super) struct CompletedDump {
     pub(super) phases: DumpPhases,
     /// When the container was frozen, in Unix µs.
@@ -53,9 +54,9 @@ pub(super) struct CompletedDump {
     /// Resolves once the remaining memory is sent, with the size of the memory that is not in the CRIU
     /// images.
     pub(super) memory: oneshot::Receiver<Result<u64>>,
-    /// Bytes sent before the freeze.
+    /// Bytes sent to the migration's target before the container was frozen.
     pub(super) sent_before: u64,
-    /// The thread that sends the files during the dump.
+    /// The thread that sends the container's remaining files while CRIU dumps it.
     pub(super) trees: JoinHandle<Result<SentFiles>>,
     packets: Option<IncomingBuffer>,
 }
@@ -67,18 +68,19 @@ pub(super) struct FreezeAttempt {
     /// How long before the freeze to start buffering incoming packets, so that the container can accept all
     /// pending connections.
     pub(super) settle: Duration,
-    /// Whether an unread UDP datagram causes a retry.
+    /// Whether to thaw the container and retry the freeze if a socket has an unread UDP datagram.
     pub(super) wait_for_datagrams: bool,
-    /// Whether sockets that the task has closed must have sent all their data. CRIU doesn't see such sockets.
+    /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU doesn't
+    /// see such sockets, so the data would be lost.
     pub(super) wait_for_closed_sockets: bool,
-    /// Cancels the dump. CRIU is aborted at its next hook.
+    /// Cancels the dump. CRIU is aborted the next time it calls back into the agent.
     pub(super) cancel: CancellationToken,
 }
 
 /// The state that remains to be sent when a container is frozen.
 #[derive(Debug)]
 pub(super) struct RemainingState {
-    /// The container's memory, or `None` if the CRIU images contain all of it.
+    /// Sends the container's remaining memory. `None` if the CRIU images contain all of its memory.
     pub(super) memory: Option<MemorySender>,
     /// Set if post-copy is allowed. If more than this many bytes of memory remain, the target fetches them
     /// after the task resumes.
@@ -86,7 +88,7 @@ pub(super) struct RemainingState {
     pub(super) trees: FileSender,
 }
 
-/// The result of the dump thread.
+/// How the thread that freezes a container and dumps it with CRIU ended.
 pub(crate) struct DumpThreadResult {
     pub(crate) result: Result<DumpOutcome>,
     /// Whether the container was left frozen.
@@ -101,21 +103,21 @@ pub(crate) struct DumpThreadResult {
 pub(super) struct FrozenContainer {
     /// Packets buffered for the container since the freeze.
     pub(super) packets: Option<IncomingBuffer>,
-    /// The CRIU process that still holds the container, if any: the channel for the final decision, and the
-    /// dump thread.
+    /// Set while CRIU still holds the dumped container: the channel that tells CRIU what to do with it, and
+    /// the thread that runs CRIU.
     pub(super) dump: Option<(oneshot::Sender<PostDumpAction>, JoinHandle<DumpThreadResult>)>,
-    /// Timing of the freeze so far.
+    /// When the container was frozen, and how long it has since waited for data to be sent.
     pub(super) cost: Option<FreezeCost>,
     /// The container's frozen volumes. Dropping them thaws the filesystems; until then the container can
     /// neither run nor exit.
     pub(super) volumes: Vec<container_volume::VolumeFreezeGuard>,
 }
 
-/// Timing of a freeze, used to estimate the next freeze time.
+/// Timing of a container's freeze during a migration, used to estimate the next one's freeze time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FreezeCost {
     pub(super) since: Instant,
-    /// Time spent only waiting for memory and files to be sent.
+    /// The part of the freeze time spent only waiting for memory and files to be sent.
     pub(super) waited: Duration,
 }
 
@@ -142,7 +144,7 @@ pub(super) struct DumpFailure {
     pub(super) retry: Option<(Option<IncomingBuffer>, RemainingState)>,
 }
 
-/// Handle to a dump that is running on a dedicated thread.
+/// Handle to a CRIU dump that is running on a dedicated thread.
 pub(super) struct RunningDump {
     froze: oneshot::Receiver<()>,
     cancel: CancellationToken,
@@ -178,8 +180,8 @@ impl RunningDump {
         Ok(RunningDump { froze, cancel, dumped, decide, thread })
     }
 
-    /// Waits until the dump is complete. A frozen container is registered with the source, so that it can
-    /// later be killed or thawed.
+    /// Waits until the CRIU dump is complete. A container that is left frozen is recorded in `source`, so
+    /// that it can later be killed or thawed.
     pub(super) async fn wait(
         mut self,
         source: &MigrationSource,
@@ -213,9 +215,9 @@ impl RunningDump {
     }
 }
 
-/// Reports a long freeze to the node's event loop. After cancellation, logs periodic warnings while CRIU is
-/// stuck. CRIU is never killed, because it holds the task; it is aborted at its next hook and then releases
-/// the task.
+/// Notifies the node's event loop if a container has been frozen for long and its dump is still running.
+/// After the dump is canceled, logs periodic warnings while CRIU is stuck. CRIU is never killed, because it
+/// holds the task's processes; it is aborted at its next callback into the agent, and then releases them.
 async fn report_slow_freeze(
     froze: oneshot::Receiver<()>,
     cancel: &CancellationToken,
@@ -249,14 +251,14 @@ fn failed(source: &MigrationSource, id: &InstanceId, ended: Option<DumpThreadRes
     DumpFailure { cause, frozen, retry: None }
 }
 
-/// Channels between the dump thread and the async task that waits for it.
+/// Channels between the thread that runs the CRIU dump and the async task that waits for it.
 struct DumpChannels {
     freezes: oneshot::Sender<()>,
     dumped_tx: oneshot::Sender<CompletedDump>,
     fate: oneshot::Receiver<PostDumpAction>,
 }
 
-/// The context of the dump thread.
+/// The inputs of the thread that freezes a container and dumps it with CRIU.
 struct DumpThread {
     source: MigrationSource,
     subject: DumpCandidate,
@@ -265,7 +267,7 @@ struct DumpThread {
     runtime: Handle,
 }
 
-/// State shared between the dump's hooks and the code that runs after the dump.
+/// State shared between the callbacks that run during a CRIU dump and the code that runs after it.
 #[derive(Default)]
 struct HookState {
     frozen_us: Cell<u64>,
@@ -281,7 +283,7 @@ struct HookState {
     /// alive.
     working: Cell<Option<mpsc::Sender<Infallible>>>,
     trees: RefCell<Option<JoinHandle<Result<SentFiles>>>>,
-    /// Dropped when CRIU has dumped the container.
+    /// Dropped when CRIU has finished the dump, which notifies the thread that sends the container's files.
     dumping: Cell<Option<mpsc::Sender<Infallible>>>,
 }
 
@@ -338,7 +340,8 @@ impl DumpThread {
         }
     }
 
-    /// First hook, called when CRIU is ready to freeze the container. Waits until the target is ready too.
+    /// First callback of a dump, called when CRIU is ready to freeze the container. Waits until the
+    /// migration's target is ready too.
     fn on_ready(
         &self,
         state: &HookState,
@@ -372,7 +375,7 @@ impl DumpThread {
         Ok(())
     }
 
-    /// Cleans up after an attempt that never froze the container: releases the hold on its freezer and
+    /// Cleans up after a dump attempt that never froze the container: lets its cgroup be thawed again, and
     /// delivers its buffered packets.
     fn undo(&self, state: &HookState) -> Result<()> {
         // Resume all containers before checking for errors: an exited sidecar must not keep the others
@@ -399,8 +402,8 @@ impl DumpThread {
         Ok(dump_containers(criu, &self.subject.spec, &others, hooks)?)
     }
 
-    /// Second hook, called right after the container is frozen. Isolates the container from the network and
-    /// concurrently scans for dirty pages.
+    /// Second callback of a CRIU dump, called right after the container is frozen. Isolates the container
+    /// from the network and concurrently scans for dirty pages.
     fn on_frozen(&self, state: &HookState) -> Result<ExcludedMemory> {
         let mut left = state.remaining.borrow_mut();
         state.sent_before.set(left.as_ref().map_or(0, |left| left.trees.sent_bytes()));
@@ -448,8 +451,8 @@ impl DumpThread {
         Ok(carried)
     }
 
-    /// Lets tests drop writes without the dirty trackers noticing, to show that `verify: contents` detects
-    /// the loss.
+    /// Lets tests omit a changed memory page or volume writes from a migration, to show that
+    /// `verify: contents` detects the loss.
     fn inject_losses(&self, left: &mut RemainingState) -> Result<()> {
         let fails =
             |point| self.runtime.block_on(failpoint::reach(&self.source.machine.config.name, point)).is_err();
@@ -457,7 +460,7 @@ impl DumpThread {
         if fails("source-tracking-volumes") { left.trees.lose_volume_writes() } else { Ok(()) }
     }
 
-    /// Sends the remaining memory on another thread.
+    /// Sends the frozen container's remaining dirty pages to the migration's target, on another thread.
     fn send_memory(
         &self,
         state: &HookState,
@@ -512,7 +515,7 @@ impl DumpThread {
     }
 }
 
-/// Converts a hook's error into a refusal for CRIU.
+/// Converts an error in a dump callback into a `HookRefusal`, which makes CRIU abort the dump.
 fn refusable<T>(result: Result<T>) -> Result<T, HookRefusal> {
     result.map_err(|error| HookRefusal::because(format!("{error:#}")))
 }

@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Sends the final decision to the CRIU process that holds a container, and waits for CRIU to finish.
+/// Tells the CRIU process that holds a dumped container whether to kill or release it, and waits for CRIU to
+/// finish.
 pub(crate) async fn finish_dump(
     dump: (oneshot::Sender<PostDumpAction>, JoinHandle<DumpThreadResult>),
     fate: PostDumpAction,
@@ -84,8 +85,8 @@ pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuar
     }
 }
 
-/// Records the cost of a freeze for future estimates. Freezes in which CRIU dumped all memory are not
-/// representative and are skipped.
+/// Records how long a migration kept a task frozen, to estimate future freeze times. Freezes in which CRIU
+/// dumped all memory are not representative and are skipped.
 fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
     if outgoing(source, id).is_some_and(|migration| migration.params.engine != TrackingEngine::None) {
         let took = cost.since.elapsed().saturating_sub(cost.waited);

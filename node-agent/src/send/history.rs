@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Maximum number of tasks in the history. The least recently frozen task is evicted first.
+/// Maximum number of tasks whose past freeze times are remembered. The least recently frozen task is evicted
+/// first.
 const TASKS_MAX: usize = 256;
 
 /// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly measured
@@ -19,33 +20,35 @@ pub(crate) struct MigrationHistory(Arc<Mutex<State>>);
 struct State {
     /// Last measured bandwidth to each node, in bytes per second.
     bandwidth: BTreeMap<NodeName, u64>,
-    /// Fixed freeze cost of each task, excluding the memory transfer. Ordered from least to most recently
-    /// frozen.
+    /// Each task's freeze time in past migrations, excluding the transfer of memory and files. Ordered from
+    /// least to most recently frozen.
     fixed: VecDeque<(TaskId, Duration)>,
 }
 
 /// The expected costs of a migration, based on earlier migrations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PastCosts {
-    /// Last measured bandwidth to the target in bytes per second, if any.
+    /// Last measured bandwidth to the migration's target node, in bytes per second, if any.
     pub(crate) bandwidth: Option<u64>,
     /// Freeze time excluding the transfer of memory and files.
     pub(crate) fixed: Duration,
-    /// Whether `fixed` was measured for this same task, in which case it includes the time for the task's
-    /// shared memory.
+    /// Whether the freeze time in `fixed` was measured for this same task, not another one. If so, it
+    /// includes the time to handle the task's shared memory.
     pub(crate) measured_for_task: bool,
 }
 
 impl State {
-    /// Returns a task's fixed freeze cost. For a task never frozen on this node, uses the lowest known cost,
-    /// because higher costs are due to other tasks' own shared memory or descriptors.
+    /// Returns a task's expected freeze time, excluding the transfer of memory and files. For a task never
+    /// frozen on this node, uses the lowest time of any task, because higher times are due to those tasks'
+    /// own shared memory or file descriptors.
     fn fixed(&self, task: &TaskId) -> Duration {
         let known = self.fixed.iter().find(|(known, _)| known == task);
         let known = known.or_else(|| self.fixed.iter().min_by_key(|(_, fixed)| *fixed));
         known.map_or(ASSUMED_FREEZE_OVERHEAD, |(_, fixed)| *fixed)
     }
 
-    /// Removes a task from the history and returns its fixed freeze cost.
+    /// Removes a task from the migration history and returns its recorded freeze time (excluding data
+    /// transfer).
     fn take(&mut self, task: &TaskId) -> Option<Duration> {
         let at = self.fixed.iter().position(|(known, _)| known == task)?;
         self.fixed.remove(at).map(|(_, fixed)| fixed)

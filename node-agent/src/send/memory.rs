@@ -1,5 +1,6 @@
-//! Sends a task's memory. The tracker finds the pages dirtied since the last scan, the page accounting
-//! selects those that the target needs, and the selected pages are read and queued in the outbox.
+//! Sends a migrating task's memory. The dirty page tracker finds the pages written since the last scan, the
+//! page accounting selects those that the target node needs, and the selected pages are read and queued for
+//! sending.
 
 use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
 use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number};
@@ -9,16 +10,17 @@ use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Upper and lower bounds on the bytes sent between two deadline checks.
+/// Upper and lower bounds on the bytes of memory sent between two checks of the pre-copy deadline.
 const PART_BYTES_MAX: u64 = 16 << 20;
 const PART_BYTES_MIN: u64 = 256 << 10;
-/// Maximum number of page runs per message. They take less than 1 MiB of the 8 MiB message size limit.
+/// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1 MiB of the
+/// 8 MiB message size limit.
 const RUNS_MAX: usize = 64 << 10;
 
-/// One memory scan per container, ordered by container index.
+/// One dirty page scan for each container of a task, ordered by container index.
 pub(super) type Scans = Vec<MemoryScan>;
 
-/// Tracks and sends the memory of one task.
+/// Tracks a migrating task's dirty memory pages and sends them to the target node.
 #[derive(Debug)]
 pub(super) struct MemorySender {
     /// Dirty page trackers, by container index.
@@ -26,7 +28,7 @@ pub(super) struct MemorySender {
     accounting: PageAccounting,
     outbox: Outbox,
     compared_in: Duration,
-    /// Fault injection: skip one dirty page in the final round.
+    /// Fault injection: skip one dirty page when sending the frozen task's remaining memory.
     pub(super) loses_page: bool,
 }
 
@@ -41,14 +43,14 @@ impl MemorySender {
         }
     }
 
-    /// Scans for dirty pages. Returns the number of bytes pending.
+    /// Scans for dirty pages. Returns how many bytes of memory remain to be sent.
     pub(super) fn scan(&mut self) -> Result<u64> {
         let scans: Result<Scans, _> = self.trackers.values_mut().map(DirtyPageTracker::scan).collect();
         let scans = scans.context("failed to scan for dirty pages")?;
         self.record_scans(&scans)
     }
 
-    /// Records scans in the page accounting. Returns the number of bytes pending.
+    /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
         let seen: Vec<_> = self
@@ -71,8 +73,8 @@ impl MemorySender {
         Ok(self.accounting.pending_bytes())
     }
 
-    /// Sends pending pages while the task runs, calling `goes_on` before every `chunk_bytes` to check whether
-    /// to continue. Unreadable pages are skipped: they are either gone or found again by the next scan.
+    /// Sends unsent dirty pages while the task runs, calling `should_continue` before every `part_bytes`.
+    /// Unreadable pages are skipped: they are either gone or found again by the next dirty page scan.
     pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
         let part_bytes = part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) / PAGE_BYTES * PAGE_BYTES;
         for (process, pid, pending) in self.accounting.pending() {
@@ -86,7 +88,7 @@ impl MemorySender {
         Ok(())
     }
 
-    /// Sends all pending pages while the task is frozen. Fails if a page can't be read.
+    /// Sends all remaining dirty pages while the task is frozen. Fails if a page can't be read.
     fn send_frozen(&mut self) -> Result<()> {
         for (process, pid, mut pending) in self.accounting.pending() {
             if std::mem::take(&mut self.loses_page)
@@ -131,13 +133,14 @@ impl MemorySender {
         Ok(())
     }
 
-    /// Estimates the freeze time due to shared memory, which doesn't depend on how much is dirty: the source
-    /// compares all of it, and the target populates all of it.
+    /// Estimates how much the task's shared memory adds to the freeze time. This doesn't depend on how much
+    /// is dirty: the source node compares all of it to find changes, and the target node populates all of it.
     pub(super) fn shared_memory_cost(&self) -> Duration {
         self.compared_in * 2
     }
 
-    /// Returns the task's resident bytes in the mappings that the agent transfers.
+    /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
+    /// of CRIU.
     pub(super) fn bytes(&self) -> u64 {
         self.accounting.present_bytes()
     }
@@ -152,8 +155,8 @@ impl MemorySender {
             .context("failed to scan for dirty pages")
     }
 
-    /// Sends the remaining memory while CRIU dumps the task. If `most_bytes` is set and more than that
-    /// remains, defers the memory to post-copy.
+    /// Sends the remaining memory while CRIU dumps the task. If `postcopy_threshold_bytes` is set and more
+    /// than that remains, leaves the memory for post-copy.
     pub(super) fn finish(&mut self, mut last: Scans, postcopy_threshold_bytes: Option<u64>) -> Result<()> {
         for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
             tracker.compare(scan).context("failed to scan for dirty pages")?;
@@ -200,7 +203,7 @@ fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> R
         .with_context(|| format!("process {process} belongs to no container"))
 }
 
-/// Batches the pages of one process into messages.
+/// Batches the memory pages of one process into messages for the migration's target.
 struct PageBatcher<'a> {
     outbox: &'a Outbox,
     process: u32,
@@ -209,7 +212,7 @@ struct PageBatcher<'a> {
 }
 
 impl PageBatcher<'_> {
-    /// Appends pages, sending each message as it fills up.
+    /// Adds memory pages to the current message, sending each message as it fills up.
     fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
         let (mut address, mut bytes) = (batch.address, batch.bytes);
         while !bytes.is_empty() {
@@ -236,7 +239,7 @@ impl PageBatcher<'_> {
     }
 }
 
-/// Splits ranges into parts of at most `bytes` bytes each.
+/// Splits a set of address ranges into parts that cover at most `bytes` bytes each.
 fn split_by_size(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
     let (mut parts, mut part, mut free) = (Vec::new(), Ranges::new(), bytes);
     for mut span in ranges.iter() {
@@ -255,7 +258,7 @@ fn split_by_size(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
     parts
 }
 
-/// Splits ranges into parts of at most `runs` runs each.
+/// Splits a set of address ranges into parts of at most `runs` contiguous ranges each.
 fn split_by_runs(ranges: &Ranges, runs: usize) -> Vec<Ranges> {
     let spans: Vec<Span> = ranges.iter().collect();
     spans.chunks(runs).map(|piece| piece.iter().copied().collect()).collect()

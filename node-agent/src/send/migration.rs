@@ -38,18 +38,20 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of freeze retries after a transient blocker, such as a TCP handshake in progress.
+/// Maximum number of times to retry freezing a container after a transient condition prevents its dump, such
+/// as a TCP handshake in progress.
 const MAX_FREEZE_RETRIES: u32 = 24;
-/// Number of freeze attempts that are also retried for an unread UDP datagram. Later attempts let CRIU drop
-/// it, as a network might.
+/// Number of attempts to freeze a container that are retried if a socket has an unread UDP datagram. Later
+/// attempts let CRIU drop the datagram, as a network might.
 const DATAGRAM_WAIT_ATTEMPTS: u32 = 6;
 /// How long before a retried freeze to start buffering incoming packets, so that the container can accept all
 /// pending connections.
 const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
-/// Delay before the first freeze retry. Doubles for each of the next three retries.
+/// Delay before the first retry of a failed attempt to freeze and dump a container. Doubles for each of the
+/// next three retries.
 const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// The parameters of a transfer, for either a migration or a checkpoint.
+/// The parameters for copying a task's state, either to a migration's target or into a checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct TransferRequest {
     pub(super) params: MigrationParams,
@@ -73,11 +75,12 @@ impl TransferRequest {
     }
 }
 
-/// Why a transfer failed, and whether the container was left frozen.
+/// Why sending a task's state for a migration or checkpoint failed, and whether the container was left
+/// frozen.
 pub(super) struct TransferFailure {
     pub(super) cause: anyhow::Error,
     pub(super) frozen: bool,
-    /// Statistics collected before the failure.
+    /// Migration statistics collected before the failure.
     pub(super) stats: MigrationStats,
 }
 
@@ -87,7 +90,7 @@ impl TransferFailure {
     }
 }
 
-/// Wraps an error that leaves the container running.
+/// Converts an error into a `TransferFailure` that says the container is still running, not frozen.
 pub(super) fn failed_while_running(cause: anyhow::Error) -> TransferFailure {
     TransferFailure::new(cause, false)
 }
@@ -187,7 +190,8 @@ impl PrecopyStats {
     }
 }
 
-/// An outgoing transfer in progress: the task and the stream that it is sent to.
+/// A migration or checkpoint in progress on the source node: the task, and the stream that its state is sent
+/// to.
 pub(super) struct OutgoingTransfer<'a> {
     pub(super) source: &'a MigrationSource,
     pub(super) id: &'a InstanceId,
@@ -198,7 +202,8 @@ pub(super) struct OutgoingTransfer<'a> {
 }
 
 impl OutgoingTransfer<'_> {
-    /// Runs the transfer. Its result has the pre-copy statistics, whichever phase fails.
+    /// Pre-copies the task, freezes it and sends its remaining state. The result has the pre-copy statistics,
+    /// whichever phase fails.
     pub(super) async fn run(&self) -> Result<MigrationStats, TransferFailure> {
         let mut precopy_stats = PrecopyStats::default();
         match self.run_phases(&mut precopy_stats).await {
@@ -283,7 +288,7 @@ impl OutgoingTransfer<'_> {
             && self.source.machine.config.migration.verify != VerifyMode::Security
     }
 
-    /// Determines how many parallel connections the transfer may open.
+    /// Determines how many parallel TCP connections the migration may open to its target.
     fn connections(&self) -> ConnectionScaler {
         let config = self.source.machine.config.migration;
         let is_limited = config.bandwidth.is_some()
@@ -331,7 +336,7 @@ impl OutgoingTransfer<'_> {
         }
     }
 
-    /// Sends the state that remains after the dump.
+    /// Sends the frozen task's state that has not been sent by the time CRIU finishes its dump.
     async fn send_final_state(&self, dumped: CompletedDump) -> Result<MigrationStats> {
         let node = &self.source.machine.config.name;
         let carry = async {

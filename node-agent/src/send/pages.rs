@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Maximum size of one page request, in bytes.
+/// Maximum amount of memory that a post-copy target may ask for in one request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// Serves the pages of a frozen task to the post-copy target.
@@ -35,19 +35,21 @@ struct PageServer {
     migration: MigrationId,
     /// Maps each process number (container index and PID within the container) to its host PID.
     processes: Arc<BTreeMap<u32, i32>>,
-    /// Bandwidth limiter. Set only for background requests, which no process is blocked on.
+    /// Bandwidth limiter. Set only for background page requests, as opposed to page faults that a process is
+    /// blocked on.
     pacer: Option<Pacer>,
-    /// Compression policy, based on the bandwidth measured during pre-copy. Single pages are too small to
-    /// measure it.
+    /// Decides whether to compress pages, based on the bandwidth measured during pre-copy. Post-copy
+    /// responses of single pages are too small to measure bandwidth.
     compression: AdaptiveCompression,
 }
 
-/// Why a page request could not be served.
+/// Why a post-copy target's request for memory pages could not be served.
 #[derive(Debug)]
 enum ServeError {
-    /// The pages no longer exist anywhere. The target responds by killing the task.
+    /// The requested memory pages no longer exist anywhere. The migration's target responds by killing the
+    /// task.
     Lost(String),
-    /// A transient failure; the target may retry.
+    /// A transient failure; the migration's target may request the pages again.
     Transient(anyhow::Error),
 }
 
@@ -97,8 +99,9 @@ pub(crate) async fn serve_pages(
     Ok(ReceiverStream::new(answers))
 }
 
-/// Finds the post-copy migration in this node's assignment. If it is not listed, the memory counts as lost,
-/// but only once a leader has sent the assignment, because the persisted one may be stale.
+/// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed, the task's
+/// remaining memory counts as lost, but only once a leader has sent the assignment, because the copy loaded
+/// from disk may be stale.
 fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<MigrationAssignment, ServeError> {
     let assignment = source.node.assignment();
     let assigned = assignment.migrations.get(&migration);

@@ -1,4 +1,5 @@
-//! Adds parallel memory streams during a pre-copy round, for as long as each one increases throughput.
+//! Opens additional connections for a migrating task's memory during a pre-copy round, for as long as each
+//! one increases throughput.
 
 use super::stream::MigrationStream;
 use crate::machine::Machine;
@@ -8,13 +9,14 @@ use std::cell::{Cell, RefCell};
 use std::time::Instant;
 use tokio::runtime::Handle;
 
-/// Measures memory throughput during one round and opens more streams when that helps.
+/// Measures how fast memory is sent during one pre-copy round, and opens more parallel gRPC streams to the
+/// target node when that helps.
 pub(super) struct StreamScaler<'a> {
     machine: &'a Machine,
     migration: &'a MigrationAssignment,
     stream: &'a MigrationStream,
     connections: RefCell<&'a mut ConnectionScaler>,
-    /// Time of the last sample, and the bytes sent up to then.
+    /// Time of the last throughput sample, and the bytes of memory sent up to then.
     since: Cell<(Instant, u64)>,
 }
 
@@ -29,8 +31,8 @@ impl<'a> StreamScaler<'a> {
         StreamScaler { machine, migration, stream, connections: RefCell::new(connections), since }
     }
 
-    /// Samples the throughput and opens another stream if it is likely to help. Always returns `true`, so
-    /// that the round continues.
+    /// Samples the throughput and opens another parallel stream for memory pages if it is likely to help.
+    /// Always returns `true`, which tells the caller to continue the pre-copy round.
     pub(super) fn sample(&self) -> bool {
         let (now, sent) = (Instant::now(), self.stream.outbox.sent().memory);
         let (before, sent_before) = self.since.replace((now, sent));

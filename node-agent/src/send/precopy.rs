@@ -32,9 +32,10 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// How many times per second a round checks its deadline.
+/// How many times per second a pre-copy round checks its deadline.
 const DEADLINE_CHECKS_PER_SECOND: u64 = 4;
-/// Interval between rounds while the freeze is postponed for a client that has not sent data yet.
+/// Interval between pre-copy rounds while the freeze is postponed because a client has connected but not sent
+/// data yet (`TCP_DEFER_ACCEPT`).
 const CLIENT_WAIT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pre-copy state of one task.
@@ -45,7 +46,7 @@ pub(super) struct Precopy {
     pub(super) migration: Option<MigrationAssignment>,
     pub(super) connections: ConnectionScaler,
     pub(super) stream: MigrationStream,
-    /// The task's memory, or `None` if the CRIU images contain all of it.
+    /// Sends the task's memory. `None` if the CRIU images contain all of its memory.
     pub(super) memory: Option<MemorySender>,
     pub(super) trees: FileSender,
     pub(super) throttle: Throttle,
@@ -69,10 +70,10 @@ struct RoundState {
     sent_bytes: u64,
     link_bytes: u64,
     sent_in: Duration,
-    /// The input to the last convergence decision.
+    /// The measurements behind the last decision on whether pre-copy has converged.
     measured: RoundMeasurement,
     converged: bool,
-    /// When the task first became ready to freeze.
+    /// When pre-copy first decided that the task can be frozen.
     ready: Option<Instant>,
 }
 
@@ -147,7 +148,8 @@ impl Precopy {
         self.wait_stored(number, None).map(drop)
     }
 
-    /// Scans for changes, decides the next step, and reports the decision.
+    /// Scans for changed memory and files, decides the next pre-copy step (such as another round or the
+    /// freeze), and reports the decision.
     fn scan_and_decide(&mut self, state: &mut RoundState) -> Result<PrecopyDecision> {
         let now = Instant::now();
         let (memory_bytes, files) = self.pending()?;
@@ -229,7 +231,8 @@ impl Precopy {
         self.sleep(pause.saturating_sub(took))
     }
 
-    /// Ends the round on the parallel memory streams and waits until the target has stored their data.
+    /// Ends a pre-copy round on the parallel streams that carry memory pages, and waits until the target node
+    /// has stored their data.
     fn flush(&self, number: u32) -> Result<()> {
         Handle::current().block_on(async {
             tokio::select! {
@@ -240,8 +243,8 @@ impl Precopy {
         })
     }
 
-    /// Handles a timeout in the middle of a round. Fails unless the task had converged, in which case the
-    /// remainder can be sent during the freeze.
+    /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in which
+    /// case the remaining data is small enough to send during the freeze.
     fn on_timeout(&self, state: &RoundState) -> Result<()> {
         let measured = RoundMeasurement { elapsed: state.began.elapsed(), ..state.measured };
         ensure!(state.converged, "{}", self.converge.not_converged_message(&measured));
@@ -252,7 +255,8 @@ impl Precopy {
         u32::try_from(self.rounds.len()).unwrap_or(u32::MAX).saturating_add(1)
     }
 
-    /// Waits until the target has stored a round. Returns `false` if `late_at` passes first.
+    /// Waits until the migration's target acknowledges that it has stored a pre-copy round. Returns `false`
+    /// if `deadline` passes first.
     fn wait_stored(&self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
         let stored = Handle::current().block_on(async {
@@ -279,7 +283,7 @@ impl Precopy {
         Ok(true)
     }
 
-    /// Sleeps for `pause`, or until this node's assignment changes.
+    /// Sleeps for `pause`, or until the scheduler changes this node's assignment (its desired state).
     fn sleep(&self, pause: Duration) -> Result<()> {
         if pause.is_zero() {
             return Ok(());
@@ -295,7 +299,7 @@ impl Precopy {
         })
     }
 
-    /// Returns whether the assignment allows the task to be frozen now.
+    /// Returns the scheduler's instruction on when to freeze the task: when ready, not yet, or now.
     fn freeze_permission(&self) -> FreezePermission {
         match freeze_instruction(&self.source, self.migration_id()) {
             FreezeTrigger::WhenReady => FreezePermission::WhenReady,
@@ -324,14 +328,15 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// Returns the assignment's freeze instruction for a migration.
+/// Returns the scheduler's instruction on when to freeze a migrating task: when ready, not yet, or now.
 fn freeze_instruction(source: &MigrationSource, migration: Option<MigrationId>) -> FreezeTrigger {
     let assignment = source.node.assignment();
     let migration = migration.and_then(|id| assignment.migrations.get(&id));
     migration.map_or(FreezeTrigger::WhenReady, |migration| migration.freeze)
 }
 
-/// Returns whether the assignment demands an immediate freeze, in which case the current round is cut short.
+/// Returns whether the scheduler demands that the migrating task be frozen immediately, in which case the
+/// current pre-copy round is cut short.
 fn is_urgent(source: &MigrationSource, migration: Option<MigrationId>) -> bool {
     freeze_instruction(source, migration) == FreezeTrigger::Now
 }

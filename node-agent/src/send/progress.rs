@@ -6,10 +6,11 @@ use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 use std::time::Duration;
 
-/// Publishes the progress of one migration, and removes the entry when dropped.
+/// Publishes the progress of one migration in the node's `Transfers`, and removes it from there when dropped.
 pub(super) struct ProgressReporter {
     transfers: Transfers,
-    /// `None` when taking a checkpoint, which has no progress reporting.
+    /// The migration whose progress is published. `None` when taking a checkpoint, which has no progress
+    /// reporting.
     migration: Option<MigrationId>,
     outbox: Outbox,
 }
@@ -23,7 +24,8 @@ impl ProgressReporter {
         ProgressReporter { transfers: transfers.clone(), migration, outbox: outbox.clone() }
     }
 
-    /// Publishes the progress and the estimates behind a pre-copy decision.
+    /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time estimated after a
+    /// pre-copy round.
     pub(super) fn report_decision(&self, decision: &PrecopyDecision, round: u32, remaining_bytes: u64) {
         let estimate = decision.estimate;
         let decided = TransferStatus {

@@ -98,7 +98,8 @@ pub(super) async fn send_final_state(
     })
 }
 
-/// Collects the health and exit state of the secondary containers for the target.
+/// Collects the health and exit state of a task's sidecars and init containers, to send to the migration's
+/// target.
 fn sidecar_metadata(
     source: &MigrationSource,
     subject: &DumpCandidate,
@@ -113,7 +114,8 @@ fn sidecar_metadata(
     Ok(list_containers(machine, &subject.member.instance)?.iter().skip(1).map(note).collect())
 }
 
-/// Lists the frozen task's external connections in the background, while the remaining state is sent.
+/// Lists the frozen task's connections to hosts outside the cluster, in the background while its remaining
+/// state is sent.
 fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
     let (machine, task) = (source.machine.clone(), source.node.task(id));
     tokio::task::spawn_blocking(move || Ok(machine.network()?.flows(task?.ip)?))

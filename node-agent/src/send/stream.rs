@@ -1,4 +1,5 @@
-//! The migration stream to the target, and the target's responses.
+//! The gRPC stream over which a migration's source sends a task's state to the target node, and the target's
+//! responses.
 
 use super::task::DumpCandidate;
 use super::{MigrationSource, version};
@@ -27,26 +28,27 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// How long to wait for the target to acknowledge a failure report.
+/// How long a migration's source waits for the target to acknowledge that the migration has failed.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A migration stream that the target has accepted. Closed when the last clone is dropped.
+/// The gRPC stream that carries a task's state to a migration's target, once the target has accepted it.
+/// Closed when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct MigrationStream {
-    /// Queue of outgoing data.
+    /// Queue of the memory pages and files to send to the migration's target.
     pub(super) outbox: Outbox,
     /// The negotiated transfer protocol version.
     version: u32,
     responses: Arc<Mutex<Responses>>,
     memory_streams: Arc<Mutex<Vec<MemoryStream>>>,
-    /// The error with which the target closed the stream, if any.
+    /// The error with which the migration's target closed the gRPC stream, if any.
     close_reason: Arc<OnceLock<String>>,
 }
 
 /// The stream of messages to write to a checkpoint file.
 pub(super) type CheckpointMessages = Pin<Box<dyn futures::Stream<Item = MigrateRequest> + Send>>;
 
-/// Responses from the target, or from the file writer when taking a checkpoint.
+/// Responses from the migration's target, or from the file writer when taking a checkpoint.
 type Responses = Pin<Box<dyn futures::Stream<Item = Result<MigrateResponse, Status>> + Send>>;
 
 /// An additional connection that carries memory during pre-copy.
@@ -94,8 +96,8 @@ impl MigrationStream {
         Ok(MigrationStream::new(outbox, version, Box::pin(answers.into_inner())))
     }
 
-    /// Creates a local stream for a checkpoint. The caller writes the messages to a file and responds as a
-    /// target would.
+    /// Creates an in-process migration stream for taking a checkpoint. The caller writes the messages to a
+    /// file and responds as a migration's target would.
     pub(super) fn local(
         cancel: &CancellationToken,
     ) -> (MigrationStream, CheckpointMessages, mpsc::Sender<Result<MigrateResponse, Status>>) {
@@ -118,7 +120,7 @@ impl MigrationStream {
         }
     }
 
-    /// Opens an additional parallel memory stream.
+    /// Opens an additional connection to the migration's target, to send memory pages in parallel.
     pub(super) async fn open_memory_stream(
         &self,
         machine: &Machine,
@@ -134,8 +136,9 @@ impl MigrationStream {
         Ok(())
     }
 
-    /// Waits until the target has stored everything sent on the parallel memory streams. Further updates to
-    /// the same pages may be sent only after this returns.
+    /// Waits until the migration's target has stored all memory pages sent on the parallel connections. Newer
+    /// copies of those pages may be sent only after this returns, because they could otherwise overtake the
+    /// older ones.
     pub(super) async fn flush(&self, number: u32) -> Result<()> {
         let mut streams = self.memory_streams.lock().await;
         for lane in streams.iter() {
@@ -157,8 +160,8 @@ impl MigrationStream {
         Ok(())
     }
 
-    /// Closes the parallel memory streams, so that all further data is sent in order on the main connection.
-    /// Call [`Stream::flush`] first.
+    /// Closes the parallel connections for memory pages, so that all further data is sent in order on the
+    /// migration's main connection. Call [`MigrationStream::flush`] first.
     pub(super) async fn close_memory_streams(&self) {
         self.outbox.close_memory_streams();
         self.memory_streams.lock().await.clear();
@@ -181,14 +184,14 @@ impl MigrationStream {
         Ok(())
     }
 
-    /// Waits until the target confirms that it has received everything.
+    /// Waits until the migration's target confirms that it has received all of the task's state.
     pub(super) async fn received(&self) -> Result<()> {
         while !matches!(self.next_response().await?, ResponseMessage::Received(_)) {}
         Ok(())
     }
 
-    /// Sends the failure reason to the target and waits for its acknowledgment, so that both sides report the
-    /// same reason. If the target failed first, returns the target's reason.
+    /// Tells the migration's target why the migration failed and waits for its acknowledgment, so that source
+    /// and target report the same reason. If the target failed first, returns the target's reason.
     pub(super) async fn fail(&self, reason: String) -> Option<String> {
         let target_reason = async {
             self.outbox.fail(reason.clone()).await;

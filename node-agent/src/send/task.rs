@@ -23,13 +23,14 @@ use std::path::PathBuf;
 /// dirty file-backed pages.
 const PER_PROCESS_IMAGE_BYTES: u64 = 256 << 10;
 
-/// A running container to be dumped, with its CRIU options and inspection report.
+/// A running container to be dumped, with its CRIU options and the results of its pre-migration inspection.
 #[derive(Debug, Clone)]
 pub(crate) struct DumpCandidate {
     pub(crate) container: Container,
     pub(crate) state: ShimState,
     pub(crate) spec: DumpSpec,
-    /// Inspection results for the container and its sidecars.
+    /// What the preflight check found in the container and its sidecars, such as anything that prevents a
+    /// migration.
     pub(crate) report: PreflightReport,
     pub(super) member: InstanceContainer,
     /// The task's other containers. Empty unless this is the main container.
@@ -37,7 +38,7 @@ pub(crate) struct DumpCandidate {
 }
 
 impl DumpCandidate {
-    /// Inspects an instance without modifying it.
+    /// Inspects a task's running containers in preparation for a CRIU dump, without modifying them.
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
         let members = active_containers(machine, id)?;
         let mut main = DumpCandidate::inspect_container(machine, &members[0])?;
@@ -67,7 +68,7 @@ impl DumpCandidate {
         [self].into_iter().chain(&self.sidecars)
     }
 
-    /// Returns a blocker if two of the task's containers have the same pipe or deleted file open.
+    /// Returns a migration blocker if two of the task's containers have the same pipe or deleted file open.
     pub(super) fn shared_file_blocker(&self) -> Result<Option<Blocker>> {
         if self.sidecars.is_empty() {
             return Ok(None);
@@ -81,13 +82,13 @@ impl DumpCandidate {
             && have_unix_connection(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
     }
 
-    /// Makes the dumps include checksums of all memory.
+    /// Makes the CRIU dumps of all of the task's containers include checksums of all memory.
     pub(super) fn require_checksums(&mut self) {
         self.spec.checksums = true;
         self.sidecars.iter_mut().for_each(DumpCandidate::require_checksums);
     }
 
-    /// Creates an empty dump directory for each container.
+    /// Creates an empty directory for each container's CRIU images.
     pub(super) fn clear_dumps(&self) -> Result<()> {
         self.all().try_for_each(|one| recreate_dir(&one.spec.images))
     }
@@ -157,12 +158,13 @@ impl DumpCandidate {
         pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
     }
 
-    /// Fails, listing every blocker, if the task can't be migrated.
+    /// Fails if the task can't be migrated, listing every reason.
     pub(super) fn check(&self, machine: &Machine, params: MigrationParams) -> Result<()> {
         ensure_no_blockers(&self.blockers(machine, params)?)
     }
 
-    /// Returns whether a quick inspection finds no blocker that appeared during pre-copy.
+    /// Returns whether a quick inspection of the running containers finds nothing that prevents migration.
+    /// Repeated before the freeze, because the task may have changed during pre-copy.
     pub(super) fn seems_migratable(&self) -> bool {
         self.all().all(|DumpCandidate { spec, .. }| {
             quick_inspect(spec.init, &spec.freezer, &spec.mounts)
@@ -170,7 +172,7 @@ impl DumpCandidate {
         })
     }
 
-    /// Fails if a blocker appeared during pre-copy and persists.
+    /// Fails if something that prevents migration appeared during pre-copy and is not just transient.
     pub(super) fn check_again(&self) -> Result<()> {
         self.check_each(|spec| Ok(confirm_blockers(spec.init, &spec.freezer, &spec.mounts)?.blockers))
     }
@@ -196,15 +198,15 @@ impl DumpCandidate {
     }
 }
 
-/// Returns an error that lists all blockers, if there are any.
+/// Returns an error that lists all blockers (reasons why a task can't be migrated), if there are any.
 fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
     let blockers: Vec<_> = blockers.iter().map(ToString::to_string).collect();
     ensure!(blockers.is_empty(), "task cannot be migrated: {}", blockers.join("; "));
     Ok(())
 }
 
-/// Estimates the size of a task's CRIU images: the memory that is not sent as pages, plus a per-process
-/// overhead.
+/// Estimates the size of a task's CRIU images: the memory that the node agent doesn't transfer itself, plus a
+/// per-process overhead.
 fn checkpoint_bytes(report: &PreflightReport, engine: TrackingEngine) -> u64 {
     let memory = match engine {
         TrackingEngine::WriteProtect | TrackingEngine::SoftDirty => report.huge_bytes,

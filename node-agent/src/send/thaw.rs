@@ -19,7 +19,7 @@ use std::time::Duration;
 const CRIU_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the kernel to freeze all processes of a container.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before retrying a failed thaw.
+/// Delay before retrying after a frozen container fails to thaw.
 const THAW_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Thaws a frozen container and returns the outcome as an event.
@@ -74,8 +74,8 @@ pub(crate) async fn thaw_detached(
     Ok(())
 }
 
-/// Thaws all containers of an instance. The main container goes last: while it is frozen, a restarted agent
-/// thaws all of them.
+/// Thaws all of a task's containers on this node. The main container goes last, so that if the agent crashes
+/// partway, the restarted agent finds it frozen and thaws all of them.
 pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)?.iter().skip(1) {
         if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
@@ -86,8 +86,8 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// Prepares a frozen container to resume: waits for tracers to detach, takes its sockets out of repair mode
-/// and restores its CPU quota.
+/// Prepares a frozen container to resume: waits for CRIU's ptrace to detach, takes the container's sockets
+/// out of `TCP_REPAIR` mode and restores its CPU quota.
 fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
     active_containers(machine, id)?.iter().try_for_each(|member| repair_container(machine, member))?;
     lift_throttle(machine, id)

@@ -1,8 +1,8 @@
 //! Throttles the CPU of a task that dirties memory faster than it can be copied.
 //!
-//! Before the CPU quota is lowered, the original quota is saved to a file in the instance's directory. The
-//! quota is restored from that file at the end of pre-copy, after a failed migration, or by a restarted
-//! agent.
+//! Before the CPU quota is lowered, the original quota is saved to a file in the container's runtime
+//! directory. The quota is restored from that file at the end of pre-copy, after a failed migration, or by a
+//! restarted agent.
 
 use crate::instance::{ContainerName, InstanceContainer, active_containers, restore_io_limits, runtime_id};
 use crate::machine::Machine;
@@ -46,7 +46,7 @@ impl Throttle {
 struct Quota {
     file: PathBuf,
     cgroup: Cgroup,
-    /// Start of the measurement, and the container's cumulative CPU time at that point, in µs.
+    /// When CPU usage measurement started, and the container's cumulative CPU time at that point, in µs.
     since: (Instant, u64),
     /// Unthrottled CPU usage in millicores. Measured on first use.
     used_millis: Option<u64>,
@@ -80,8 +80,8 @@ impl Quota {
     }
 }
 
-/// Restores an instance's CPU quotas and I/O limits if a previous agent or a failed migration changed them.
-/// Idempotent.
+/// Restores the CPU quotas and I/O limits of a task's containers if a previous agent process or a failed
+/// migration changed them. Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
     active_containers(machine, id)?
@@ -90,7 +90,8 @@ pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
         .try_for_each(|id| lift(&file(machine, id), &machine.cgroups.instance(&runtime_id(id))))
 }
 
-/// Returns whether an instance is throttled, in which case its saved quota will be restored later.
+/// Returns whether a migration has throttled a task's CPU, in which case its saved CPU quota will be restored
+/// later.
 pub(crate) fn is_throttled(machine: &Machine, id: &InstanceId) -> bool {
     file(machine, id).exists()
 }
@@ -99,8 +100,8 @@ fn file(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("throttle.json")
 }
 
-/// Saves the original quota. An existing file is kept, because the current quota may already be a throttled
-/// one.
+/// Saves a container's original CPU quota to `file`. An existing file is kept, because the current quota may
+/// already be a throttled one.
 fn persist(file: &Path, quota: CpuQuota) -> Result<()> {
     if file.exists() {
         return Ok(());

@@ -166,8 +166,8 @@ fn frozen_us(stats: &MigrationStats) -> Option<u64> {
     stats.steps.iter().find(|step| step.name == "freeze").map(|step| step.started_us)
 }
 
-/// Writes all messages to the checkpoint file and acknowledges them as a target would. Errors are also sent
-/// to the sending side.
+/// Writes all messages of a migration stream to the checkpoint file, and acknowledges them as a migration's
+/// target would. Errors are also reported to the code that sends the messages.
 fn write(
     mut writer: CheckpointWriter,
     mut messages: CheckpointMessages,

@@ -1,4 +1,4 @@
-//! Sends a migrating task's file trees, round by round.
+//! Sends a migrating task's files to the target node, one pre-copy round at a time.
 
 use super::task::DumpCandidate;
 use super::volumes::VolumeSender;
@@ -17,10 +17,11 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// How long volumes stay frozen while waiting for CRIU to finish the dump.
+/// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump. They are
+/// thawed after that, because CRIU may be blocked on one of them.
 const DUMP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
+/// Sends all files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
 #[derive(Debug)]
 pub(super) struct FileSender {
     containers: Vec<Container>,
@@ -28,7 +29,7 @@ pub(super) struct FileSender {
     volumes: VolumeSender,
     freezers: Vec<Freezer>,
     outbox: Outbox,
-    /// Cumulative read statistics as of the last scan.
+    /// Total bytes of files read and the time that took, as of the last scan for changed files.
     read: FileReadStats,
 }
 
@@ -64,8 +65,8 @@ impl FileSender {
         })
     }
 
-    /// Estimates how much the next round would read and send, from names, sizes and timestamps only. Also
-    /// returns how much was read since the last scan.
+    /// Estimates how much file data the next pre-copy round would read and send, from names, sizes and
+    /// timestamps only. Also returns how much was read since the last scan.
     pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
         let started = Instant::now();
         let (mut files, mut read) = (FileMeasurement::default(), FileReadStats::default());
@@ -84,14 +85,14 @@ impl FileSender {
         Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
     }
 
-    /// Sends changed files and volume blocks while `goes_on` returns true. Trees not started by then are left
-    /// for the next round.
+    /// Sends changed files and volume blocks while `should_continue` returns true. Directory trees not
+    /// started by then are left for the next pre-copy round.
     pub(super) fn send_while(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
         self.send_some(&|_| true, should_continue)?;
         self.volumes.send_while(&self.outbox, should_continue)
     }
 
-    /// Sends changes to the logs while `goes_on` returns true.
+    /// Sends changes to the containers' log files while `should_continue` returns true.
     pub(super) fn send_logs(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
         self.send_some(&Archive::is_log, should_continue)
     }
@@ -119,7 +120,8 @@ impl FileSender {
         Ok(self.freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Returns the total bytes of all types passed to the connections so far.
+    /// Returns the total bytes (memory, files and all other data) handed so far to the connections to the
+    /// migration's target.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.outbox.sent().total()
     }
@@ -151,7 +153,8 @@ impl FileSender {
         Ok(SentFiles { trees: self, volumes, began_us, took })
     }
 
-    /// Sends the changes made before the freeze, and those that CRIU has made since.
+    /// Sends the frozen task's remaining file changes: those made before the freeze, and those that CRIU has
+    /// made since.
     pub(super) fn send_frozen(&mut self) -> Result<()> {
         let tasks = self.pids()?;
         self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
@@ -180,19 +183,20 @@ impl FileSender {
         writer.finish()
     }
 
-    /// Fault injection: drops the latest volume writes without the write tracker's audit noticing.
+    /// Fault injection: omits the latest volume writes from the migration, in a way that the block write
+    /// tracker's own consistency check doesn't detect.
     pub(super) fn lose_volume_writes(&mut self) -> Result<()> {
         self.volumes.lose_pending_writes()
     }
 }
 
-/// The file trees after their final round, with its timing.
+/// The result of sending a frozen task's remaining files, with how long that took.
 #[derive(Debug)]
 pub(super) struct SentFiles {
     pub(super) trees: FileSender,
     /// The frozen volumes, or `None` if they are not frozen yet or CRIU may have written to them since.
     pub(super) volumes: Option<Vec<VolumeFreezeGuard>>,
-    /// When the final round started, in Unix µs.
+    /// When sending the frozen task's remaining files started, in Unix µs.
     pub(super) began_us: u64,
     pub(super) took: Duration,
 }

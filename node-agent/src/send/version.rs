@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_proto::v1::OfferResponse;
 
-/// Returns the highest version that both this agent and the target support. If there is none, the error names
-/// the node to upgrade.
+/// Returns the highest transfer protocol version that both this agent and the migration's target support. If
+/// there is none, the error names the node to upgrade.
 pub(crate) fn choose(source: &NodeName, target: &NodeName, offer: &OfferResponse) -> Result<u32> {
     let offered =
         offer.versions.with_context(|| format!("{target} did not report its transfer protocol versions"))?;

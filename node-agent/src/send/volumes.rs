@@ -1,4 +1,4 @@
-//! Sends image-backed volumes as the blocks written since the last scan.
+//! Sends a migrating task's volumes, which are disk images, as the blocks written since the last scan.
 //!
 //! ```text
 //! running: scan (flush, count) -> send dirty blocks -> scan ...
@@ -16,12 +16,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a frozen volume to stop discarding blocks before checksumming fails, and the polling
-/// interval.
+/// How long to wait for a frozen volume's filesystem to stop discarding (trimming) blocks before checksumming
+/// its disk image fails, and the polling interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The volumes of a task that is being sent.
+/// Sends the volumes of a task that is being migrated or checkpointed, block by block.
 #[derive(Debug)]
 pub(super) struct VolumeSender(Vec<Volume>);
 
@@ -52,7 +52,7 @@ impl VolumeSender {
         Ok(VolumeSender(images.map(open).collect::<Result<_>>()?))
     }
 
-    /// Returns the number of bytes that the next round would send.
+    /// Returns the bytes of volume blocks that the next pre-copy round would send.
     pub(super) fn pending(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
             let pending =
@@ -61,7 +61,7 @@ impl VolumeSender {
         })
     }
 
-    /// Sends the blocks written since the last round while `goes_on` returns true.
+    /// Sends the volume blocks written since the last pre-copy round, while `should_continue` returns true.
     pub(super) fn send_while(&mut self, outbox: &Outbox, should_continue: &dyn Fn() -> bool) -> Result<()> {
         for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
             let mut writer = outbox.archive(archive.to_string());
@@ -94,7 +94,8 @@ impl VolumeSender {
         self.0.iter_mut().map(finish).collect()
     }
 
-    /// Computes the checksums of the volume images. `frozen` is the result of [`VolumeSender::finish`].
+    /// Computes the checksums of the volumes' disk images. `frozen` is the result of
+    /// [`VolumeSender::finish`].
     pub(super) fn checksums(
         &mut self,
         outbox: &Outbox,
@@ -106,7 +107,8 @@ impl VolumeSender {
         self.0.iter_mut().zip(frozen).map(of).collect()
     }
 
-    /// For fault injection: see [`Source::lose_pending_writes`].
+    /// Fault injection: omits the latest volume writes from the migration. See
+    /// [`BlockSender::lose_pending_writes`].
     pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
         Ok(self.0.iter_mut().try_for_each(|volume| volume.source.lose_pending_writes())?)
     }
@@ -120,8 +122,8 @@ impl Volume {
         writer.finish()
     }
 
-    /// Checksums the image once it is stable. ext4 discards freed blocks even while frozen, so such discards
-    /// are sent until they stop.
+    /// Checksums the volume's disk image once it stops changing. ext4 discards freed blocks even while the
+    /// filesystem is frozen, so these discards are sent to the migration's target until they stop.
     fn checksums(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<Checksums> {
         let (label, started) = (self.archive.label(), Instant::now());
         loop {

@@ -1,5 +1,5 @@
-//! Serves checkpoint files to other nodes, and exports and imports them for users. Exports and imports are
-//! always a single full checkpoint without a base.
+//! Serves checkpoint files to other nodes, and exports and imports them for users. An exported or imported
+//! file is always one full checkpoint, never an incremental one.
 
 use super::{ResponseStream, internal_error};
 use crate::checkpoint::{
@@ -24,7 +24,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of an imported checkpoint file, in bytes (1 TiB).
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
-/// Streams a checkpoint file unmodified to a node that the assignment authorizes to read it.
+/// Streams a checkpoint file unmodified to another node, if the scheduler has authorized that node to read
+/// it.
 pub(super) fn fetch(
     checkpoints: &Checkpoints,
     node: &NodeName,
@@ -45,7 +46,8 @@ pub(super) fn fetch(
     Ok(spawn_stream(move |to| copy(File::open(&path).with_context(|| path.display().to_string())?, to)))
 }
 
-/// Streams a checkpoint as a single self-contained file, merged with its bases.
+/// Streams a checkpoint as a single self-contained file. An incremental checkpoint is first merged with those
+/// that it builds on.
 pub(super) async fn export(
     checkpoints: &Checkpoints,
     request: &FetchCheckpointRequest,
@@ -135,8 +137,8 @@ pub(super) async fn import(
     Ok(response)
 }
 
-/// Validates an imported checkpoint by reading it in full, then adds it to the store. Rejects a file that
-/// can't be restored.
+/// Validates an imported checkpoint by reading it in full, then adds it to this node's checkpoint store.
+/// Rejects a file that can't be restored.
 fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Result<ImportCheckpointResponse> {
     let mut chain = CheckpointChain::open(&[path.to_owned()])?;
     ensure!(chain.header().subject.base.is_none(), "the checkpoint is incremental and its base is missing");

@@ -17,12 +17,12 @@ use container_checkpoint::preflight::PreflightReport;
 use dray_model::migration::{MigrationParams, TrackingEngine};
 use dray_proto::v1::MigrationEstimate;
 
-/// Assumed throughput for shared memory during the freeze, in bytes per second. The source compares it and
-/// the target restores it.
+/// Assumed rate at which a task's shared memory is processed while the task is frozen, in bytes per second.
+/// The migration's source compares it to find changes, and the target restores it.
 const SHARED_MEMORY_BYTES_PER_S: u64 = 1_000_000_000;
 
-/// The inputs of a cost estimate: migration parameters, measurements from earlier migrations, and the node's
-/// bandwidth limit.
+/// The inputs for estimating a migration's duration and freeze time: migration parameters, measurements from
+/// earlier migrations, and the node's bandwidth limit.
 pub(super) struct EstimateInputs {
     pub(super) params: MigrationParams,
     pub(super) known: PastCosts,
@@ -30,7 +30,8 @@ pub(super) struct EstimateInputs {
     pub(super) node_limit: Option<u64>,
 }
 
-/// Bytes sent before the freeze, bytes sent during it, and bytes of shared memory compared during it.
+/// The bytes that a migration sends before the task is frozen, the bytes it sends during the freeze, and the
+/// bytes of shared memory that it checks for changes during the freeze.
 struct TransferSizes {
     running: u64,
     frozen: u64,

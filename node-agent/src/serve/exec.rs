@@ -25,7 +25,8 @@ use tonic::{Status, Streaming};
 
 /// Maximum payload size of one exec output message.
 const CHUNK_BYTES: usize = 32 << 10;
-/// How long output is still read after the command exits, for example from a `tee` that it started.
+/// How long an exec session still reads output after its command exits, for example from a `tee` that the
+/// command started.
 const OUTPUT_GRACE: Duration = Duration::from_millis(250);
 /// Upper bound on the unread bytes that a terminal can buffer.
 const TERMINAL_BYTES_MAX: usize = 1 << 20;
@@ -116,7 +117,8 @@ fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     async_fd(fd)
 }
 
-/// Forwards a command's output and then its exit code. `line` becomes readable when the command exits.
+/// Forwards an exec command's output and then its exit code to the client. `control` becomes readable when
+/// the command exits.
 async fn forward_until_exit(
     mut exec: Exec,
     control: &AsyncFd<OwnedFd>,
@@ -135,7 +137,7 @@ async fn forward_until_exit(
     let _ = answer.send(last.map_err(refused)).await;
 }
 
-/// Forwards one output stream until it closes or the command exits.
+/// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.
 async fn pump((fd, wrap): &Output, control: &AsyncFd<OwnedFd>, answer: &ResponseSender) -> Option<()> {
     let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
     let mut over = std::pin::pin!(async {
@@ -160,7 +162,8 @@ async fn pump((fd, wrap): &Output, control: &AsyncFd<OwnedFd>, answer: &Response
     Some(())
 }
 
-/// Reads the available output. End of file on a pipe is returned as an error, as it is on a terminal.
+/// Reads an exec command's available output. End of file on a pipe is returned as an error, as it is on a
+/// terminal.
 fn read(fd: &OwnedFd) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(CHUNK_BYTES);
     match rustix::io::read(fd, rustix::buffer::spare_capacity(&mut bytes))? {

@@ -16,10 +16,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
-/// Maximum payload size of one image data message.
+/// Maximum payload size of one gRPC message that carries container image data.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
-/// Runs `write` on a blocking thread and streams its output as chunks.
+/// Runs `write` on a blocking thread and streams its output as `ImageChunk` gRPC messages.
 pub(super) fn chunks_of(
     write: impl FnOnce(&mut dyn Write) -> Result<()> + Send + 'static,
 ) -> ResponseStream<ImageChunk> {
@@ -35,7 +35,7 @@ pub(super) fn chunks_of(
     ReceiverStream::new(stream)
 }
 
-/// A writer that sends its input as image chunk messages.
+/// A writer that sends container image data as `ImageChunk` gRPC messages.
 struct ChunkWriter {
     sender: mpsc::Sender<Result<ImageChunk, Status>>,
 }
@@ -53,8 +53,8 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Imports an archive uploaded by a user. The image is unpacked immediately, so that any problem is reported
-/// to the user.
+/// Imports a container image archive uploaded by a user. The image is unpacked immediately, so that any
+/// problem is reported to the user.
 pub(super) async fn import(
     images: &Images,
     mut requests: Streaming<ImportImageRequest>,
@@ -96,7 +96,7 @@ pub(super) async fn import(
     Ok(ImportImageResponse { images: imported.collect() })
 }
 
-/// Imports an archive that contains images or a plain root filesystem.
+/// Imports a tar archive that contains container images or a plain root filesystem.
 fn import_archive(
     images: &Images,
     reader: impl Read,
@@ -134,7 +134,7 @@ fn import_archive(
     Ok(imported)
 }
 
-/// Checks that an imported image has a usable name and can be unpacked.
+/// Checks that an imported container image has a usable name and can be unpacked.
 fn check(machine: &Machine, ImportedImage { reference, image }: &ImportedImage) -> Result<()> {
     ensure!(
         reference.digest().is_none(),

@@ -22,7 +22,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Maximum number of log entries per message. An entry has up to 16 KiB, and a message may have 4 MiB.
+/// Maximum number of container log entries per gRPC message. An entry has up to 16 KiB, and a message may
+/// have 4 MiB.
 const MAX_BATCH_ENTRIES: usize = 128;
 /// Polling interval when following a log.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,8 +54,8 @@ pub(super) async fn logs(
     Ok(ReceiverStream::new(stream))
 }
 
-/// Finds a task's newest instance on this node, including one that has no container because it is between
-/// restarts.
+/// Finds a task's instance on this node that has the highest fencing epoch, including one that has no
+/// container because it is between restarts.
 fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
     let names = agent
         .machine

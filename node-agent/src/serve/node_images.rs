@@ -1,5 +1,5 @@
-//! The `NodeImages` gRPC service: serves image blobs to other nodes, and runs image and registry operations
-//! for the schedulers.
+//! The `NodeImages` gRPC service: serves container image blobs to other nodes, and runs image and registry
+//! operations for the schedulers.
 
 use super::image::{CHUNK_BYTES, chunks_of};
 use super::{AgentService, ResponseStream, require_node, require_scheduler};
@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 use tonic::{Code, Request, Response, Status};
 
-/// Interval between progress updates during a pull or push.
+/// Interval between progress updates during a container image pull or push.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -115,7 +115,8 @@ fn inspect(machine: &Machine, known: wire::Image) -> Result<wire::ImageDocuments
     Ok(wire::ImageDocuments { image: Some(known), manifest, configuration })
 }
 
-/// Runs a pull or push and streams its progress. The operation is cancelled if the client disconnects.
+/// Runs a container image pull or push and streams its progress. The operation is cancelled if the client
+/// disconnects.
 fn stream_progress<F>(work: impl FnOnce(ProgressTracker) -> F) -> Response<ResponseStream<wire::ImageEvent>>
 where
     F: Future<Output = Result<wire::Image>> + Send + 'static,

@@ -19,12 +19,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// Timeout for the target's compatibility response. It is shorter than the scheduler's timeout for the
-/// source.
+/// How long a migration's source waits for the target node to answer a compatibility check. It is shorter
+/// than the time for which the scheduler waits for the source.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Target side: reports the task's requirements that this node doesn't meet, and the supported transfer
-/// protocol versions.
+/// Answers a compatibility check as a migration's target: reports the task's requirements that this node
+/// doesn't meet, and the supported transfer protocol versions.
 pub(super) async fn handle_offer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
     let unmet = machine.blocking(move |machine| check_requirements(machine, &request.needs)).await;
     let (_, unmet) = unmet.map_err(|error| internal_error(&error))?;
@@ -33,8 +33,8 @@ pub(super) async fn handle_offer(machine: &Machine, request: OfferRequest) -> Re
     Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
 }
 
-/// Source side: asks the target which of the task's requirements it doesn't meet. An unreachable or
-/// incompatible target also yields a finding.
+/// Asks a migration's target node which of the task's requirements it doesn't meet. An unreachable or
+/// incompatible target is also reported as a preflight finding.
 pub(super) async fn query_target(
     machine: &Machine,
     target: &NodeName,
@@ -54,8 +54,8 @@ pub(super) async fn query_target(
     findings(asked.await, |offer| choose_version(&machine.config.name, target, offer))
 }
 
-/// Converts the target's response to findings. `choose` negotiates the transfer protocol version; its failure
-/// is a blocker.
+/// Converts a target node's answer to a compatibility check into preflight findings. `choose` negotiates the
+/// transfer protocol version; if it fails, that blocks the migration.
 fn findings(
     answer: Result<OfferResponse>,
     choose: impl FnOnce(&OfferResponse) -> Result<u32>,

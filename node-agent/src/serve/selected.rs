@@ -12,7 +12,7 @@ use tonic::Status;
 /// The container selected by a request, in a task assigned to this node.
 #[derive(Debug, Clone)]
 pub(super) struct SelectedContainer {
-    /// The task's assignment, reduced to the selected container.
+    /// What the scheduler assigned for the task, with its container list reduced to the selected container.
     pub(super) task: TaskAssignment,
     pub(super) spec: spec::Container,
     /// The container's name in the runtime.
@@ -51,12 +51,13 @@ impl SelectedContainer {
         }
     }
 
-    /// Whether the task has since been migrated away, reassigned with a new epoch, or removed.
+    /// Whether, since the container was selected, its task has been migrated away, reassigned with a new
+    /// fencing epoch, or removed.
     pub(super) fn has_left(&self, assignment: &Assignment) -> bool {
         assignment.tasks.get(&self.task.task).is_none_or(|now| now.epoch != self.task.epoch)
     }
 
-    /// Builds a `FailedPrecondition` error from the task's name and a predicate such as "is not running".
+    /// Builds a `FailedPrecondition` error from the task's name followed by text such as "is not running".
     pub(super) fn precondition_error(&self, predicate: &str) -> Status {
         Status::failed_precondition(format!("{} {predicate}", self.task.task))
     }

@@ -7,8 +7,8 @@ use tokio::sync::Semaphore;
 /// The share of tokio's 512 blocking threads that `logs` and `exec` may use.
 static THREADS: Semaphore = Semaphore::const_new(64);
 
-/// Runs short blocking work under the thread limit. The work must not wait for a client or for a command to
-/// exit.
+/// Runs short blocking work on one of the limited number of threads that `logs` and `exec` requests may use.
+/// The work must not wait for a client or for a command to exit.
 pub(super) async fn spawn_limited<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let permit = THREADS.acquire().await?;
     let done = tokio::task::spawn_blocking(move || {

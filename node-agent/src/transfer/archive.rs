@@ -1,5 +1,5 @@
-//! Archives: named byte streams, split into chunks. They carry all of a container's state except its memory
-//! pages: metadata, CRIU images, writable layer, logs, volumes and tmpfs mounts.
+//! Archives: the named byte streams of a migration, split into chunks. They carry all of a container's state
+//! except its memory pages: metadata, CRIU images, writable layer, logs, volumes and tmpfs mounts.
 //!
 //! Archive contents have their own checksums (see [`container_checkpoint::files`]). This module only ensures
 //! that a broken stream is an error and is never mistaken for a short archive.
@@ -18,7 +18,7 @@ use std::io::{Error, Read, Write};
 use std::path::PathBuf;
 use tokio::sync::mpsc;
 
-/// Task state that the target needs in addition to memory and files.
+/// Task state that a migration's target needs in addition to memory and files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TaskMetadata {
     /// When the source froze the container, in Unix µs.
@@ -26,15 +26,15 @@ pub(crate) struct TaskMetadata {
     /// The main container's health probe state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) health: Option<HealthRecord>,
-    /// The task's external connections, and the node that does NAT for each.
+    /// The task's connections to hosts outside the cluster, and the node that does NAT for each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flows: Vec<Flow>,
-    /// Metadata of the secondary containers, by name.
+    /// The state of the task's sidecars and init containers, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) secondary_containers: BTreeMap<String, SidecarMetadata>,
 }
 
-/// State of a secondary container that the target needs.
+/// The health and exit state of a sidecar or init container, which a migration's target needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SidecarMetadata {
     /// The container's health probe state.
@@ -43,21 +43,25 @@ pub(crate) struct SidecarMetadata {
     pub(crate) finished: Option<ExitedContainer>,
 }
 
-/// Checksums of file trees and volumes, by archive name.
+/// Checksums of a migrating task's file trees and volumes, keyed by the name of the archive that carries
+/// each.
 pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
 
-/// Name of the archive that holds the [`Note`]. It is the first archive sent after the task is frozen.
+/// Name of the migration archive that holds the [`TaskMetadata`]. It is the first archive sent after the task
+/// is frozen.
 pub(crate) const METADATA_ARCHIVE: &str = "note";
 
 /// Name of the archive that holds the CRIU images.
 pub(super) const CHECKPOINT_ARCHIVE: &str = "checkpoint";
 
-/// Identifies an archive by the part of a container's state that it holds.
+/// Identifies one of a migration's archives (named byte streams) by the part of a container's state that it
+/// holds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Archive {
-    /// The [`Note`], as JSON.
+    /// The [`TaskMetadata`] (such as health state and external connections), as JSON.
     Metadata,
-    /// The [`TreeChecksums`], as JSON. Sent only with `verify: contents`.
+    /// The checksums of the task's files and volumes ([`TreeChecksums`]), as JSON. Sent only with
+    /// `verify: contents`.
     Checksums,
     /// The CRIU images.
     Checkpoint,
@@ -71,12 +75,14 @@ pub(crate) enum Archive {
     Tmpfs(PathBuf),
     /// The blocks of the task's volume with this name.
     Blocks(String),
-    /// An archive of the named sidecar. All other archives belong to the main container or to the whole task.
+    /// A part of the named sidecar's state. All other variants refer to the main container or to the whole
+    /// task.
     Sidecar(String, Box<Archive>),
 }
 
 impl Archive {
-    /// Scopes the archive to the named sidecar, or to the main container for `None`.
+    /// Returns the identifier of this same part of the state for the named sidecar, or for the main container
+    /// if `None`.
     pub(crate) fn for_container(self, sidecar: Option<&str>) -> Archive {
         match sidecar {
             Some(name) => Archive::Sidecar(name.into(), Box::new(self)),
@@ -84,8 +90,8 @@ impl Archive {
         }
     }
 
-    /// Splits the archive into its sidecar name, if any, and the unscoped archive. Inverse of
-    /// [`Archive::for_container`].
+    /// Splits this archive identifier into the sidecar that it belongs to, if any, and the part of the
+    /// container's state that it names. Inverse of [`Archive::for_container`].
     pub(crate) fn split(&self) -> (Option<&str>, &Archive) {
         if let Archive::Sidecar(name, part) = self { (Some(name), part) } else { (None, self) }
     }
@@ -101,7 +107,8 @@ impl Archive {
         }
     }
 
-    /// Returns whether the archive holds a log. Logs are written by the shim, not by the container.
+    /// Returns whether this archive holds a container's output log. Logs are written by the container's shim,
+    /// not by the container.
     pub(crate) fn is_log(&self) -> bool {
         matches!(self.split().1, Archive::Log | Archive::PreviousLog)
     }
@@ -153,7 +160,8 @@ impl std::str::FromStr for Archive {
     }
 }
 
-/// Writes one archive. The archive is complete only after [`ArchiveWriter::finish`].
+/// Sends one archive (a named byte stream, such as a file tree) to a migration's target in chunks. The
+/// archive is complete only after [`ArchiveWriter::finish`].
 pub(crate) struct ArchiveWriter {
     outbox: Outbox,
     name: String,
@@ -193,19 +201,19 @@ impl Write for ArchiveWriter {
     }
 }
 
-/// Reads one archive as its chunks arrive. Only [`ArchivePart::Done`] ends the archive; a stream that breaks earlier
-/// causes a read error.
+/// Reads one archive (a named byte stream from a migration's source) as its chunks arrive. Only
+/// [`ArchivePart::Done`] ends the archive; a connection that breaks earlier causes a read error.
 pub(crate) struct ArchiveReader {
     chunks: mpsc::Receiver<ArchivePart>,
     current: Bytes,
     done: bool,
 }
 
-/// Input to an archive's [`ArchiveReader`].
+/// A chunk of an archive received from a migration's source, or its end, as passed to an [`ArchiveReader`].
 pub(crate) enum ArchivePart {
-    /// A chunk of data, still encoded as received.
+    /// A chunk of the archive's data as received, so possibly still compressed.
     Data {
-        /// The `Coding` of the data, as its protobuf value.
+        /// How the data is compressed: the protobuf value of a `Coding` (raw or zstd).
         coding: i32,
         data: Bytes,
     },

@@ -1,7 +1,7 @@
-//! Encodes memory pages as messages, and decodes them.
+//! Encodes memory pages as migration messages, and decodes them.
 //!
-//! Messages are untrusted. The page runs must be valid user-space addresses, the data must fill them exactly,
-//! and the checksum must match both.
+//! Messages are untrusted. The page runs (ranges of consecutive pages) must be valid user-space addresses,
+//! the data must fill them exactly, and the checksum must match both.
 
 use super::CHUNK_BYTES;
 use agent_core::compression::{AdaptiveCompression, ChunkEncoding};
@@ -28,32 +28,32 @@ pub(crate) struct Pages {
     pub(crate) data: Bytes,
 }
 
-/// Why a page message can't be decoded.
+/// Why a migration message that carries memory pages can't be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodingError {
-    /// A run is outside the user address space, is empty, or overlaps the previous run.
+    /// A range of memory pages is outside the user address space, is empty, or overlaps the previous range.
     #[error("invalid page range: {count} pages at page number {first:#x}")]
     Address {
-        /// Page number at which the run starts.
+        /// Page number (virtual address divided by the page size) at which the invalid range starts.
         first: u64,
         count: u32,
     },
-    /// The message has more pages than the protocol allows.
+    /// A migration message has more memory pages than the protocol allows.
     #[error("page message of {bytes} bytes is too large")]
     TooLarge { bytes: u64 },
-    /// The data length doesn't match the page runs.
+    /// The length of a message's data doesn't match the size of the page ranges that it lists.
     #[error("page data length mismatch: got {got} bytes, expected {wanted}")]
     Length { got: usize, wanted: u64 },
     #[error("unsupported page encoding ({0})")]
     Unknown(i32),
     #[error("failed to decompress pages")]
     Decompress(#[source] std::io::Error),
-    /// The data or the runs were corrupted in transit.
+    /// The contents or the addresses of the memory pages were corrupted in transit.
     #[error("checksum mismatch in pages of process {process}")]
     Checksum { process: u32 },
 }
 
-/// Encodes pages as a message, compressing the data if that speeds up the transfer.
+/// Encodes memory pages as a migration message, compressing the data if that speeds up the transfer.
 pub(crate) fn encode(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePages {
     let runs = runs(&pages.ranges);
     let checksum = checksum(pages.process, &runs, &pages.data);
@@ -82,7 +82,7 @@ fn compress(data: &Bytes, choice: &mut AdaptiveCompression) -> Option<Bytes> {
     (packed.len() < data.len()).then(|| packed.into())
 }
 
-/// Decodes and validates the pages in a message.
+/// Decodes and validates the memory pages in a migration message.
 pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     let ranges = ranges(&message.runs)?;
     let wanted = ranges.bytes();
@@ -107,7 +107,8 @@ pub(super) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes,
     }
 }
 
-/// Converts address ranges to the page runs used in messages.
+/// Converts address ranges to the form used in migration messages: runs of consecutive pages, each with a
+/// first page number and a count.
 pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     // A run's page count is 32 bits, which covers 16 TiB.
     let most = u64::from(u32::MAX);
@@ -121,8 +122,8 @@ pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     parts.collect()
 }
 
-/// Converts a message's page runs to address ranges, checking that they are valid user-space addresses in
-/// ascending order.
+/// Converts a migration message's page runs (first page number and count) to address ranges, checking that
+/// they are valid user-space addresses in ascending order.
 pub(crate) fn ranges(runs: &[PageRun]) -> Result<Ranges, CodingError> {
     let mut ranges = Ranges::new();
     let mut from = 0;

@@ -1,4 +1,4 @@
-//! The source's outbox: the ordered queue for all data sent to the target.
+//! The outbox of a migration's source: the ordered queue for all data sent to the target node.
 
 use super::archive::Archive;
 use super::coding::{self, Pages};
@@ -23,19 +23,19 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// Minimum number of bytes in a sample of the link's bandwidth.
+/// Minimum number of bytes sent for one measurement of the bandwidth to a migration's target.
 const SAMPLE_BYTES: u64 = 4 << 20;
 
-/// An item queued for the target.
+/// Data or a control message that is queued to be sent to a migration's target.
 #[derive(Debug)]
 pub(crate) enum OutboxItem {
     Pages(Pages),
-    /// Pages that the process no longer has.
+    /// Memory pages that a process no longer has, so the migration's target must discard its copies.
     Drop {
         process: u32,
         ranges: Ranges,
     },
-    /// Mappings whose pages are sent through the outbox and excluded from the CRIU images.
+    /// Memory mappings whose pages the node agent sends itself, and which are excluded from the CRIU images.
     Carried {
         process: u32,
         ranges: Ranges,
@@ -45,11 +45,11 @@ pub(crate) enum OutboxItem {
         process: u32,
         ranges: Ranges,
     },
-    /// A process that has exited or called `exec`, so all of its earlier pages are obsolete.
+    /// A process has exited or called `exec`, so the migration's target must discard all of its memory pages.
     Forget {
         process: u32,
     },
-    /// A chunk of an archive. `last` marks the final chunk.
+    /// A chunk of an archive (a named byte stream, such as a file tree). `last` marks the final chunk.
     Chunk {
         archive: String,
         data: Bytes,
@@ -61,9 +61,9 @@ pub(crate) enum OutboxItem {
     },
     /// The task is about to be frozen.
     Freezing,
-    /// The end of the transfer. Nothing may follow.
+    /// All of the task's state has been sent. No further message may follow.
     End,
-    /// The transfer failed for the given reason. Nothing may follow.
+    /// The migration or checkpoint failed for the given reason. No further message may follow.
     Failure(String),
 }
 
@@ -85,14 +85,17 @@ impl OutboxItem {
     }
 }
 
-/// Queues items for the target from multiple threads. Cheap to clone.
+/// The send queue of a migration's source, into which multiple threads put data for the target node. Cheap to
+/// clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
     items: mpsc::Sender<OutboxItem>,
-    /// Queues of the parallel memory streams, which carry only pages.
+    /// Send queues of the additional parallel connections to the migration's target, which carry only memory
+    /// pages.
     memory_streams: Arc<Mutex<Vec<mpsc::Sender<OutboxItem>>>>,
-    /// Whether all pages must use the main connection until the round ends, because a process has exited or
-    /// been replaced.
+    /// Whether all memory pages must use the main connection until the pre-copy round ends. Set once a
+    /// process has exited or been replaced, so that its new pages can't overtake the instruction to discard
+    /// the old ones.
     in_order: Arc<AtomicBool>,
     sent: Arc<Counters>,
     pacer: Pacer,
@@ -100,19 +103,19 @@ pub(crate) struct Outbox {
     runtime: Handle,
 }
 
-/// Bytes passed to the connections, by payload type.
+/// Bytes handed to the connections to a migration's target, by payload type (memory, files or CRIU images).
 #[derive(Debug, Default)]
 struct Counters {
     memory: AtomicU64,
     files: AtomicU64,
     checkpoint: AtomicU64,
-    /// Total of all payload types, before compression.
+    /// Total bytes of memory, files and CRIU images, before compression.
     content: AtomicU64,
 }
 
 impl Outbox {
-    /// Creates an outbox and its outgoing message stream, which starts with `first`. After `cancel` fires,
-    /// the outbox rejects new items. Must be called on the async runtime.
+    /// Creates a migration's send queue and its outgoing message stream, which starts with `first`. After
+    /// `cancel` fires, the queue rejects new items. Must be called on the async runtime.
     pub(crate) fn new(
         first: MigrateRequest,
         pacer: Pacer,
@@ -121,7 +124,8 @@ impl Outbox {
         Self::with_compression(first, pacer, cancel, AdaptiveCompression::default())
     }
 
-    /// Creates an outbox for messages that stay on this node, without compression or rate limiting.
+    /// Creates a send queue for messages that stay on this node, as when taking a checkpoint. It neither
+    /// compresses nor rate-limits.
     pub(crate) fn local(
         first: MigrateRequest,
         cancel: &CancellationToken,
@@ -149,8 +153,8 @@ impl Outbox {
         (outbox, stream)
     }
 
-    /// Creates the queue and message stream for a parallel memory stream. It stays unused until
-    /// [`Outbox::add_memory_stream`] is called.
+    /// Creates the queue and message stream for an additional connection that carries memory pages in
+    /// parallel. It stays unused until [`Outbox::add_memory_stream`] is called.
     pub(crate) fn new_memory_stream(
         &self,
         first: MigrateRequest,
@@ -158,18 +162,20 @@ impl Outbox {
         spawn_encoder(first, self.sent.clone(), self.pacer.clone(), AdaptiveCompression::default())
     }
 
-    /// Starts sending pages over an additional memory stream.
+    /// Starts sending memory pages over an additional parallel connection.
     pub(crate) fn add_memory_stream(&self, stream: mpsc::Sender<OutboxItem>) {
         self.lock().push(stream);
     }
 
-    /// Routes all items over the main connection again. The caller must first wait until the target has
-    /// stored everything sent on the parallel streams.
+    /// Stops using the parallel connections, so that all data goes over the migration's main connection
+    /// again. The caller must first wait until the target node has stored everything sent on the parallel
+    /// ones.
     pub(crate) fn close_memory_streams(&self) {
         self.lock().clear();
     }
 
-    /// Starts a new round. The target must have received all data of the previous round.
+    /// Starts a new pre-copy round, in which pages may use the parallel connections again. The migration's
+    /// target must have received all data of the previous round.
     pub(crate) fn begin_round(&self) {
         self.in_order.store(false, Ordering::Relaxed);
     }
@@ -178,9 +184,9 @@ impl Outbox {
         self.memory_streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Picks the connection for an item. Pages go to the queue with the most free capacity. Their order
-    /// doesn't matter, because within a round no page is sent twice, or both dropped and sent. All other
-    /// items use the main connection.
+    /// Picks the connection to the migration's target that carries `item`. Memory pages go to the one whose
+    /// queue has the most free capacity. Their order doesn't matter, because within a pre-copy round no page
+    /// is sent twice, or both discarded and sent. All other items use the main connection.
     fn queue_for(&self, item: &OutboxItem) -> mpsc::Sender<OutboxItem> {
         match item {
             OutboxItem::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
@@ -204,7 +210,8 @@ impl Outbox {
         }
     }
 
-    /// Returns the bytes passed to the connections so far, by payload type.
+    /// Returns the bytes handed so far to the connections to the migration's target, by payload type (memory,
+    /// files or CRIU images).
     pub(crate) fn sent(&self) -> SentBytes {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SentBytes {
@@ -214,17 +221,18 @@ impl Outbox {
         }
     }
 
-    /// Returns the bytes encoded so far, before compression.
+    /// Returns the bytes of memory, files and CRIU images encoded for sending so far, measured before
+    /// compression.
     pub(crate) fn content(&self) -> u64 {
         self.sent.content.load(Ordering::Relaxed)
     }
 
-    /// Queues an item, blocking the thread while the queue is full.
+    /// Queues an item for the migration's target, blocking the thread while the queue is full.
     pub(crate) fn put(&self, item: OutboxItem) -> Result<()> {
         self.runtime.block_on(self.put_async(item))
     }
 
-    /// Queues an item, waiting asynchronously while the queue is full.
+    /// Queues an item for the migration's target, waiting asynchronously while the queue is full.
     pub(crate) async fn put_async(&self, item: OutboxItem) -> Result<()> {
         let queue = self.queue_for(&item);
         tokio::select! {
@@ -234,25 +242,27 @@ impl Outbox {
         }
     }
 
-    /// Removes the bandwidth limit, because the task is frozen or must be frozen immediately.
+    /// Removes the migration's bandwidth limit, because the task is frozen or must be frozen immediately, and
+    /// a limit would only add delay.
     pub(crate) fn lift_limit(&self) {
         self.pacer.lifted.store(true, Ordering::Relaxed);
     }
 
-    /// Sends the reason for a failed transfer to the target.
+    /// Tells the migration's target why the migration failed.
     pub(crate) async fn fail(&self, reason: String) {
         // The send fails only if the target has disconnected.
         let _ = self.items.send(OutboxItem::Failure(reason)).await;
     }
 
-    /// Starts an archive with the given name and returns its writer.
+    /// Starts sending an archive (a named byte stream, such as a file tree) to the migration's target, and
+    /// returns its writer.
     pub(crate) fn archive(&self, name: String) -> ArchiveWriter {
         ArchiveWriter::new(self.clone(), name)
     }
 }
 
-/// Spawns an encoder, and returns its input queue and its message stream, which starts with `first`. Later
-/// messages are rate-limited by `pacer` and counted in `sent`.
+/// Spawns a thread that encodes queued data as migration messages. Returns its input queue and its message
+/// stream, which starts with `first`. Later messages are rate-limited by `pacer` and counted in `sent`.
 fn spawn_encoder(
     first: MigrateRequest,
     sent: Arc<Counters>,
@@ -292,7 +302,8 @@ impl Counters {
     }
 }
 
-/// Encodes items into messages on a dedicated thread, which exits when the queue or the stream is closed.
+/// Compresses and encodes a migration's queued data into gRPC messages. Runs on a dedicated thread, which
+/// exits when its input queue or the gRPC stream is closed.
 struct Encoder {
     messages: mpsc::Sender<MigrateRequest>,
     counters: Arc<Counters>,
@@ -340,8 +351,8 @@ impl Encoder {
         message
     }
 
-    /// Passes a message to the stream. Time spent blocked on a full stream is time waiting for the link, and
-    /// feeds the bandwidth estimate.
+    /// Passes a message to the migration's gRPC stream. Time spent blocked on a full stream is time waiting
+    /// for the network, and feeds the bandwidth estimate.
     fn send(&mut self, message: MigrateRequest) -> Result<()> {
         let bytes = payload(&message);
         let waited = Instant::now();
@@ -356,7 +367,7 @@ impl Encoder {
     }
 }
 
-/// Measures the bandwidth of the link.
+/// Measures the network bandwidth to a migration's target.
 struct BandwidthWindow {
     began: Instant,
     bytes: u64,
@@ -368,9 +379,9 @@ impl BandwidthWindow {
         BandwidthWindow { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
     }
 
-    /// Records a message. Once the sample is large enough, returns its bytes and duration. Returns `None` if
-    /// less than half of that time was spent waiting for the link, because the link was then not the
-    /// bottleneck.
+    /// Adds a sent message to the current bandwidth sample. Once the sample is large enough, returns its
+    /// bytes and duration. Returns `None` if less than half of that time was spent waiting for the network,
+    /// because the network was then not the bottleneck.
     fn add(&mut self, bytes: u64, waited: Duration) -> Option<(u64, Duration)> {
         self.bytes += bytes;
         self.waited += waited;
@@ -383,7 +394,7 @@ impl BandwidthWindow {
     }
 }
 
-/// The type of a message's payload.
+/// What a migration message carries: memory pages, files or CRIU images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PayloadKind {
     Memory,
@@ -391,8 +402,8 @@ enum PayloadKind {
     Checkpoint,
 }
 
-/// Returns a message's payload size in bytes. Source and target both sum these and compare the totals at the
-/// end.
+/// Returns a migration message's payload size in bytes. The migration's source and target both sum these and
+/// compare the totals at the end.
 pub(crate) fn payload(message: &MigrateRequest) -> u64 {
     content(message).map_or(0, |(_, bytes)| bytes)
 }
@@ -418,7 +429,8 @@ fn content(message: &MigrateRequest) -> Option<(PayloadKind, u64)> {
     }
 }
 
-/// Rate limiter for one stream. Applies a per-stream limit and a limit shared by all streams of the node.
+/// Bandwidth limiter for one migration stream. Applies a per-stream limit and a limit shared by all of the
+/// node's outgoing migrations.
 #[derive(Debug, Clone)]
 pub(crate) struct Pacer {
     own: Arc<Mutex<RateLimiter>>,
@@ -428,13 +440,15 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Creates the node-wide pacer, with a limit in bytes per second.
+    /// Creates the bandwidth limiter that all of the node's outgoing migrations share, with a limit in bytes
+    /// per second.
     pub(crate) fn for_node(limit: Option<u64>) -> Pacer {
         let pace = |limit| Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own: pace(None), node: pace(limit), lifted: Arc::default(), epoch: Instant::now() }
     }
 
-    /// Derives a pacer for one stream, which shares the node's limit and adds its own, in bytes per second.
+    /// Derives a bandwidth limiter for one migration stream, which shares the node's limit and adds its own,
+    /// in bytes per second.
     pub(crate) fn limited(&self, limit: Option<u64>) -> Pacer {
         let own = Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own, lifted: Arc::default(), ..self.clone() }

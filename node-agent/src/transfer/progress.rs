@@ -30,20 +30,20 @@ impl Transfers {
 /// The progress of one migration, which can be sampled at any time.
 #[derive(Debug, Clone)]
 pub(crate) struct LiveProgress {
-    /// Progress as of the last pre-copy decision.
+    /// The migration's progress as last computed between pre-copy rounds.
     baseline: TransferStatus,
-    /// The outbox whose counters give the bytes sent since. `None` when this node is fetching memory by
-    /// post-copy.
+    /// The migration's send queue, whose counters give the bytes sent since `baseline`. `None` when this node
+    /// is a target that fetches memory by post-copy.
     outbox: Option<Outbox>,
 }
 
 impl LiveProgress {
-    /// Creates the progress of an outgoing migration.
+    /// Creates the progress record of an outgoing migration.
     pub(crate) fn sending(baseline: TransferStatus, outbox: &Outbox) -> LiveProgress {
         LiveProgress { baseline, outbox: Some(outbox.clone()) }
     }
 
-    /// Creates the progress of a post-copy fetch on the target.
+    /// Creates the progress record of a migration whose target is fetching the remaining memory by post-copy.
     pub(crate) fn fetching(remaining_bytes: u64) -> LiveProgress {
         LiveProgress {
             baseline: TransferStatus { remaining_bytes, ..TransferStatus::default() },
@@ -51,7 +51,7 @@ impl LiveProgress {
         }
     }
 
-    /// Returns the current progress.
+    /// Returns the migration's current progress.
     pub(crate) fn current(&self) -> TransferStatus {
         let Some(outbox) = &self.outbox else { return self.baseline };
         let sent = outbox.sent();

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use std::io::{BufRead, BufReader, BufWriter, Error, Read, Result, Write};
 use tokio::sync::mpsc;
 
-/// Maximum payload size of one message, in bytes.
+/// Maximum payload size of one message of volume data, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Returns a writer that wraps each chunk with `message` and sends it. Blocks while the channel is full.
+/// Returns a writer that splits its input into chunks, wraps each with `message` and sends it to the channel
+/// `to`. Blocks while the channel is full.
 pub(super) fn chunk_writer<M>(to: mpsc::Sender<M>, message: fn(Bytes) -> M) -> impl Write {
     BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { to, message })
 }
@@ -26,7 +27,9 @@ impl<M> Write for ChunkWriter<M> {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let message = (self.message)(Bytes::copy_from_slice(part));
-        self.to.blocking_send(message).map_err(|_| Error::other("connection closed"))?;
+        self.to
+            .blocking_send(message)
+            .map_err(|_| Error::other("connection closed while sending volume data"))?;
         Ok(part.len())
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Delay before retrying a failed volume deletion.
 const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Deletes the volumes that the assignment marks for deletion. Runs until the agent exits.
+/// Deletes the volumes that the scheduler tells this node to delete. Runs until the agent exits.
 pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
     loop {

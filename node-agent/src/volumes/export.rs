@@ -1,7 +1,7 @@
 //! Exports volumes as an archive and imports volumes from one. Backups use the same format.
 //!
 //! An archive consists of [`MAGIC`], the length of the name list (2 bytes, little-endian), the
-//! newline-separated volume names, and one snapshot (see `snapshot.rs`).
+//! newline-separated volume names, and one snapshot of all these volumes (see `snapshot.rs`).
 
 use super::chunks::{chunk_reader, chunk_writer};
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
@@ -25,8 +25,8 @@ use tonic::{Status, Streaming};
 /// Identifies a volume archive and its format version.
 const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 
-/// How long an export waits for the task's migration or checkpoint to finish. The client uses the same
-/// timeout.
+/// How long a volume export waits for a migration or checkpoint of the volume's task to finish. The client
+/// uses the same timeout.
 const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -128,7 +128,7 @@ fn store(
     Ok(ids.iter().zip(sizes?).map(stored).collect())
 }
 
-/// Reads an archive's header and returns the IDs to import its volumes as.
+/// Reads a volume archive's header, and returns the volume IDs that its volumes get when imported.
 fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<VolumeId>> {
     let StoreVolumeStart { task, name, .. } = start;
     ensure!(
@@ -154,7 +154,8 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
     Ok(ids)
 }
 
-/// Writes a snapshot to new volume images and returns their sizes.
+/// Writes the volume snapshot in an uploaded archive to new disk images, one per volume, and returns their
+/// sizes.
 fn unpack(
     machine: &Machine,
     homes: &[LocalVolume],

@@ -1,4 +1,5 @@
-//! Stores replicas of other nodes' consistency groups.
+//! Stores replicas of other nodes' volumes. All volumes of a task (a consistency group) are replicated
+//! together.
 
 use super::VolumeService;
 use super::chunks::chunk_reader;
@@ -26,7 +27,8 @@ struct AssignedReplica {
     idle_generation: Option<u64>,
 }
 
-/// Receives snapshots of a consistency group from the node that owns it, until that node closes the stream.
+/// Receives snapshots of a task's volumes (a consistency group) from the node that owns them and applies them
+/// to the local volume replicas, until that node closes the stream.
 pub(crate) async fn receive(
     volumes: VolumeService,
     source: NodeName,
@@ -86,7 +88,8 @@ fn assigned_replica(
     Ok(AssignedReplica { dir, size_bytes, idle_generation: member.idle_generation })
 }
 
-/// Returns the size of a replica, or `None` if this node is not assigned to store it for `source`.
+/// Returns the size in bytes of a volume replica, or `None` if this node is not assigned to store it for the
+/// node `source`.
 fn assigned_size(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) -> Option<u64> {
     match assignment.volumes.get(dir)? {
         VolumeAction::Keep { from, size_bytes } if from == source => Some(*size_bytes),

@@ -1,5 +1,5 @@
-//! Sends snapshots of this node's consistency groups to the nodes that store their replicas, and reports
-//! failures.
+//! Sends snapshots of this node's volumes to the nodes that store their replicas, and reports failures. All
+//! volumes of a task (a consistency group) are snapshotted together.
 //!
 //! ```text
 //! connect -> replica's checksums -> snapshot -> committed -> wait -> snapshot -> ...
@@ -37,14 +37,14 @@ use tonic::Streaming;
 /// [`RETRY_STEPS_MAX`] steps.
 const RETRY_STEP: Duration = Duration::from_secs(1);
 const RETRY_STEPS_MAX: u32 = 5;
-/// Number of consecutive failures before the error is reported to users. The other node may not have received
-/// its replica assignment yet.
+/// Number of consecutive volume replication failures before the error is reported to users. The first ones
+/// may only mean that the scheduler hasn't yet told the other node to store the replica.
 const FAILURES_TO_REPORT: u32 = 3;
-/// Interval between snapshots at which to check that replication is still assigned and the volume is still
-/// available.
+/// How often to check, while waiting for the next volume snapshot, that replication is still assigned and the
+/// volume is still available.
 const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Where and how often to replicate one consistency group.
+/// Where and how often to replicate one consistency group (all volumes of a task).
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ReplicationSpec {
     node: NodeName,
@@ -109,7 +109,8 @@ pub(super) async fn run(volumes: &VolumeService) {
     }
 }
 
-/// Collects the replication specs in an assignment, by consistency group.
+/// Collects the volume replications that the scheduler has assigned to this node, by consistency group (all
+/// volumes of a task).
 fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
     let mut orders = BTreeMap::new();
     for (dir, volume_assignment) in &assignment.volumes {
@@ -128,13 +129,13 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
     orders
 }
 
-/// Replicates one consistency group until canceled.
+/// Replicates one consistency group (all volumes of a task) to another node until canceled.
 #[derive(Clone)]
 struct Replicator {
     volumes: VolumeService,
     spec: ReplicationSpec,
     cancel: CancellationToken,
-    /// Number of failed attempts since the last committed snapshot.
+    /// Number of failed replication attempts since the other node last committed a volume snapshot.
     failures: Arc<AtomicU32>,
 }
 
@@ -150,7 +151,7 @@ impl Replicator {
         }
     }
 
-    /// Records a failed attempt and returns the number of consecutive failures.
+    /// Records a failed volume replication attempt and returns the number of consecutive failures.
     fn record_failure(&self, error: &anyhow::Error) -> u32 {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let (volume, reason) =
@@ -177,15 +178,15 @@ impl Replicator {
         }
     }
 
-    /// Returns whether a snapshot has to wait because the task is starting, stopping, migrating or being
-    /// checkpointed.
+    /// Returns whether a volume snapshot has to wait because the volume's task is starting, stopping,
+    /// migrating or being checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
         let is_mounted = self.spec.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
         !self.spec.idle && (!is_mounted || is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir))
     }
 
-    /// Sends snapshots over one connection for as long as possible. Returns the delay before the next
-    /// connection.
+    /// Connects to the volume replica's node and sends it volume snapshots for as long as possible. Returns
+    /// the delay before the next connection.
     async fn connect(&self) -> Result<Duration> {
         let (machine, order, this) = (&self.volumes.machine, &self.spec, self.clone());
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
@@ -207,7 +208,8 @@ impl Replicator {
         Ok(if order.idle { order.interval } else { RETRY_STEP })
     }
 
-    /// Sends a snapshot at each interval over an open stream. Blocks, so it must run on a worker thread.
+    /// Sends a volume snapshot at each replication interval over an open gRPC stream. Blocks, so it must run
+    /// on a worker thread.
     fn send_all(
         &self,
         machine: &Machine,
@@ -241,7 +243,8 @@ impl Replicator {
         }
     }
 
-    /// Waits until the next snapshot is due. Returns `false` if it can't be sent on this connection.
+    /// Waits until the next volume snapshot is due. Returns `false` if replication is canceled meanwhile, or
+    /// has to pause and reconnect later.
     fn wait_for_next(&self, machine: &Machine, started: Instant) -> bool {
         loop {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
@@ -259,7 +262,7 @@ impl Replicator {
         let answer = Handle::current().block_on(self.cancel.run_until_cancelled(responses.message()));
         let answer =
             answer.context("replication canceled")?.map_err(|status| anyhow!("{}", status.message()))?;
-        answer.and_then(|answer| answer.message).context("connection closed")
+        answer.and_then(|answer| answer.message).context("connection closed by the volume replica's node")
     }
 }
 

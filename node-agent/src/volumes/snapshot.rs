@@ -1,5 +1,5 @@
-//! Point-in-time snapshots of all volumes in a consistency group, taken while the task runs. Replicas,
-//! exports and backups are built from them.
+//! Point-in-time snapshots of all volumes of a task (a consistency group), taken while the task runs. Volume
+//! replicas, exports and backups are built from them.
 //!
 //! ```text
 //! pre-copy rounds (each at most half the last) -> freeze all -> spool the rest -> thaw all -> send the spool
@@ -27,19 +27,23 @@ use std::process::{Child, Command, Stdio};
 use std::time::SystemTime;
 use tempfile::SpooledTempFile;
 
-/// Pre-copy ends when at most this many dirty bytes remain.
+/// A volume snapshot stops copying blocks in advance, and freezes the volumes, when at most this many dirty
+/// bytes remain.
 const PRECOPY_THRESHOLD_BYTES: u64 = 16 << 20;
-/// Maximum spool size in memory before it spills to disk.
+/// Maximum bytes of frozen volumes' blocks to buffer in memory. Beyond that, the buffer spills to a temporary
+/// file.
 const SPOOL_MEMORY_BYTES: usize = 32 << 20;
-/// Marker that replaces the volume index after the last round.
+/// Ends a volume snapshot stream. It is written after the last round of blocks, where the next volume index
+/// would be.
 const END_MARKER: u32 = u32::MAX;
 
 /// Takes snapshots of a group of volumes. Every snapshot after the first is incremental.
 pub(super) struct Snapshotter {
     members: Vec<Member>,
-    /// The disk that a large spool spills to.
+    /// The disk that the frozen volumes' buffered blocks spill to if they outgrow the memory buffer.
     disk: DiskReserve,
-    /// Any volume of the group, identifying the task whose I/O limits are lifted during the freeze.
+    /// Any one of the snapshotted volumes. It identifies the task whose I/O limits are lifted while the
+    /// volumes are frozen.
     limited: Option<(Machine, LocalVolume)>,
 }
 
@@ -48,7 +52,8 @@ pub(super) struct SnapshotInput {
     pub(super) image: PathBuf,
     /// The volume's mount point while a task uses it.
     pub(super) files: PathBuf,
-    /// Checksums from `LocalReplica::start_resync`, or empty for a full snapshot.
+    /// Checksums of the data that the receiver already has, from `LocalReplica::start_resync`. Empty to send
+    /// the whole volume.
     pub(super) sums: Vec<u64>,
     /// Tracks the volume's writes. `None` if the volume isn't mounted.
     pub(super) source: Option<Box<BlockSender>>,
@@ -74,14 +79,14 @@ impl Snapshotter {
         Ok(Snapshotter { members, disk: disk.clone(), limited: None })
     }
 
-    /// Lifts the I/O limits of the volume's task during each freeze. Otherwise all writers would wait for a
-    /// rate-limited flush.
+    /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems. Otherwise all
+    /// writers would wait for a rate-limited flush.
     pub(super) fn lifting_io_limits(self, machine: &Machine, volume: Option<&VolumeDir>) -> Snapshotter {
         Snapshotter { limited: volume.map(|dir| (machine.clone(), volume_home(machine, dir))), ..self }
     }
 
-    /// Returns whether [`Snapshotter::send`] may be called again. A resized volume may have been unmounted
-    /// and modified without tracking.
+    /// Returns whether [`Snapshotter::send`] may be called again to send an incremental snapshot. False if a
+    /// volume is unmounted, or was resized and so may have been modified without write tracking.
     pub(super) fn is_incremental(&self) -> bool {
         self.members.iter().all(|member| match member {
             Member::Mounted { input, size_bytes, .. } => {
@@ -91,7 +96,7 @@ impl Snapshotter {
         })
     }
 
-    /// Writes one snapshot to `out`. After an error, the snapshotter must not be used again.
+    /// Writes one snapshot of the volumes to `out`. After an error, the snapshotter must not be used again.
     pub(super) fn send(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         for (index, member) in (0_u32..).zip(&self.members) {
             if let Member::AtRest { input, .. } = member {
@@ -110,7 +115,8 @@ impl Snapshotter {
         Ok(out.flush()?)
     }
 
-    /// Sends pre-copy rounds while the task keeps writing, for as long as they converge.
+    /// Sends the volumes' dirty blocks in rounds while the task keeps writing, for as long as each round is
+    /// at most half the size of the last.
     fn precopy(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         let mut limit_bytes = u64::MAX;
         loop {
@@ -127,7 +133,8 @@ impl Snapshotter {
         }
     }
 
-    /// Freezes all volumes and spools their remaining dirty blocks. Returns the spool and the snapshot time.
+    /// Freezes all volumes and copies their remaining dirty blocks to a buffer (the spool). Returns the
+    /// buffer and the snapshot time in Unix ms.
     ///
     /// Freezing the volumes one by one still yields a consistent snapshot: a write to a frozen volume blocks,
     /// so no write that depends on it can reach another volume.
@@ -165,8 +172,8 @@ impl Snapshotter {
     }
 }
 
-/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `receive_round` reads one round
-/// of the volume with the given index.
+/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `take_round` reads one round
+/// of blocks for the volume with the given index.
 pub(super) fn read_snapshot<R: Read>(
     stream: &mut R,
     count: usize,

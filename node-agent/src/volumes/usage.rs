@@ -38,7 +38,8 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
     MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
 }
 
-/// Publishes the disk pressure state and maintains the ballast file. Runs until the agent exits.
+/// Publishes whether the node is under disk pressure, and maintains the ballast file, which reserves the disk
+/// space needed to migrate a task off a full disk. Runs until the agent exits.
 pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
     loop {

@@ -1,13 +1,13 @@
-//! A bitmap of an image's blocks. With one bit per block, a 1 TiB image takes 32 MiB.
+//! A bitmap of the blocks of a volume's disk image. With one bit per block, a 1 TiB image takes 32 MiB.
 
 use std::ops::Range;
 
-/// The ext4 block size. An image's size is always a multiple of it.
+/// The ext4 block size. The size of a volume's disk image is always a multiple of it.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 const WORD_BITS: u64 = 64;
 
-/// A set of blocks of an image. All ranges in the API are in bytes.
+/// A set of blocks of a volume's disk image. All ranges in the API are in bytes.
 #[derive(Debug, Default)]
 pub(crate) struct BlockSet {
     words: Vec<u64>,

@@ -1,4 +1,5 @@
-//! Per-chunk checksums of an image, which let a sender skip the chunks that the receiver already has.
+//! Per-chunk checksums of a volume's disk image, which let a sender skip the chunks that the receiver already
+//! has.
 //!
 //! A checksum list starts with the chunk size, which depends on the image's size: scattered writes to a small
 //! volume invalidate little data, and the list of a large volume still fits into one message.
@@ -17,27 +18,28 @@ use crate::error::VolumeIoError;
 use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::stream::StreamRecord;
 
-/// Maximum number of chunks per image. Their checksums take 2 MiB.
+/// Maximum number of chunks that a volume's disk image is divided into for checksumming. Their checksums take
+/// 2 MiB.
 const CHUNKS_MAX: u64 = 1 << 18;
 
-/// Placeholder checksum of a chunk whose content is unknown. A real checksum equals it only as often as any
-/// two collide.
+/// Placeholder checksum for a chunk of a disk image whose content is unknown. A real checksum is no more
+/// likely to equal it than any two checksums are to collide.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Checksums of the receiver's copy, which the sender computes from the records it sends. They determine what
-/// to resend when write tracking fails. A chunk that was only partly updated has no known checksum and is
-/// resent.
+/// Per-chunk checksums of the receiver's copy of a volume, which the sender computes from the data it sends.
+/// They determine what to resend when block write tracking fails. A chunk that was only partly updated has no
+/// known checksum and is resent.
 #[derive(Debug, Default)]
 pub(crate) struct SentChecksums {
     chunk_bytes: u64,
     sums: Vec<u64>,
-    /// End offset of the last record and the running checksum of its chunk, if that chunk was sent
-    /// contiguously from its start.
+    /// The offset in the disk image at which the last sent record ended, and the running checksum of the
+    /// chunk it is in. Set only if that chunk was sent contiguously from its start.
     partial: Option<(u64, u64)>,
 }
 
 impl SentChecksums {
-    /// Starts from the checksum list that the receiver reported.
+    /// Starts from the checksum list that the receiver reported for its copy of the volume.
     pub(crate) fn from_list(list: &[u64]) -> Self {
         let Some((&chunk_bytes, sums)) = list.split_first() else { return Self::default() };
         Self { chunk_bytes, sums: sums.to_vec(), partial: None }
@@ -48,7 +50,8 @@ impl SentChecksums {
         [&[self.chunk_bytes], &self.sums[..]].concat()
     }
 
-    /// Updates the checksums with a record that was sent. Each round must start with [`StreamRecord::Start`].
+    /// Updates the checksums of the receiver's copy of the volume with a record that was sent to it. Each
+    /// round of records must start with [`StreamRecord::Start`].
     pub(crate) fn update(&mut self, record: StreamRecord<'_>) {
         match record {
             StreamRecord::Start { size_bytes, .. } => self.resize(size_bytes),
@@ -83,7 +86,7 @@ impl SentChecksums {
     }
 }
 
-/// Computes an image's checksum list: the chunk size, followed by one checksum per chunk.
+/// Computes the checksum list of a volume's disk image: the chunk size, followed by one checksum per chunk.
 pub(crate) fn checksum_list(image: &File, path: &Path, size_bytes: u64) -> Result<Vec<u64>, VolumeIoError> {
     let part_bytes = chunk_bytes(size_bytes);
     let mut list = checksum_chunks(image, path, size_bytes, part_bytes)?;
@@ -91,8 +94,8 @@ pub(crate) fn checksum_list(image: &File, path: &Path, size_bytes: u64) -> Resul
     Ok(list)
 }
 
-/// Returns the byte ranges in which an image matches the checksum list `list`. The list comes from another
-/// node and is untrusted.
+/// Returns the byte ranges in which a volume's disk image matches the checksum list `list`. The list comes
+/// from another node and is untrusted.
 pub(crate) fn matching_ranges(
     image: &File,
     path: &Path,
@@ -108,8 +111,8 @@ pub(crate) fn matching_ranges(
     Ok(matching_chunks(&sums, others, part_bytes))
 }
 
-/// Returns the chunk size for an image. It is a power of two, so that record boundaries align with chunk
-/// boundaries.
+/// Returns the size of the chunks in which a disk image of `size_bytes` is checksummed. It is a power of two,
+/// so that the boundaries of the stream's data records align with chunk boundaries.
 fn chunk_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(CHUNKS_MAX).next_power_of_two().max(BLOCK_BYTES)
 }
@@ -119,7 +122,8 @@ fn matching_chunks(one: &[u64], other: &[u64], part_bytes: u64) -> Vec<Range<u64
     pairs.map(|(at, _)| at * part_bytes..(at + 1) * part_bytes).collect()
 }
 
-/// Computes the checksum of each chunk of an image, reading from disk rather than the page cache.
+/// Computes the checksum of each chunk of a volume's disk image, reading from disk rather than the page
+/// cache.
 fn checksum_chunks(
     image: &File,
     path: &Path,
@@ -139,7 +143,7 @@ fn checksum_chunks(
     Ok(sums)
 }
 
-/// Feeds data into the checksums of all chunks that it overlaps.
+/// Feeds data at `offset` of a disk image into the checksums of all chunks that it overlaps.
 fn add(sums: &mut [u64], part_bytes: u64, mut offset: u64, mut data: &[u8]) {
     while !data.is_empty() {
         let left_bytes = part_bytes - offset % part_bytes;

@@ -1,4 +1,5 @@
-//! A block device's I/O counters (the kernel's block/stat.rst), against which write tracking is audited.
+//! A block device's I/O counters (the kernel's block/stat.rst). They are compared with a volume's tracked
+//! writes to detect any that were missed.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,20 +17,20 @@ pub struct Sectors {
     pub discarded: i64,
 }
 
-/// One reading of a device's counters.
+/// One reading of a block device's I/O counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CounterReading {
     pub(crate) sectors: Sectors,
-    /// Whether no request was in flight.
+    /// Whether the block device had no I/O request in flight.
     pub(crate) is_idle: bool,
 }
 
-/// The open `stat` file of a device.
+/// The open sysfs `stat` file of a block device.
 #[derive(Debug)]
 pub(crate) struct DeviceCounters(File);
 
 impl DeviceCounters {
-    /// Opens a device's counters, and enables `iostats` if a udev rule has disabled it.
+    /// Opens a block device's I/O counters in sysfs, and enables `iostats` if a udev rule has disabled it.
     pub(crate) fn open(device: u64) -> io::Result<Self> {
         let dir = format!("/sys/dev/block/{}:{}", major(device), minor(device));
         let switch = format!("{dir}/queue/iostats");

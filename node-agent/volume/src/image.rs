@@ -1,4 +1,4 @@
-//! Volume images: sparse files that contain an ext4 file system.
+//! Volumes' disk images: sparse files that contain an ext4 file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,7 +17,7 @@ use crate::loop_device::LoopDevice;
 use crate::mount::{FilesystemUsage, MountError, Provisioning, mount_detached};
 use crate::sys;
 
-/// Minimum volume size, at which the journal still leaves space for files.
+/// Minimum volume size, at which the ext4 journal still leaves space for files.
 pub const SIZE_BYTES_MIN: u64 = 16 << 20;
 
 /// The ext4 features of a volume. They are listed explicitly because volumes migrate between nodes with
@@ -56,7 +56,7 @@ pub enum GrowError {
     #[error("cannot shrink volume {image}: its current size is {size_bytes} bytes")]
     Shrink {
         image: PathBuf,
-        /// The current size of the image.
+        /// The current size of the volume's disk image.
         size_bytes: u64,
     },
     /// The kernel rejected the online resize with `EPERM`.
@@ -67,10 +67,10 @@ pub enum GrowError {
     /// `e2fsck` or `resize2fs` exited with an error.
     #[error("{program} failed on {image}: {message}")]
     Tool {
-        /// Name of the binary, for example `resize2fs`.
+        /// Name of the binary that failed, for example `resize2fs`.
         program: &'static str,
         image: PathBuf,
-        /// The binary's stdout and stderr.
+        /// The stdout and stderr of the failed `e2fsck` or `resize2fs`.
         message: String,
     },
     /// The volume could not be mounted.
@@ -81,9 +81,9 @@ pub enum GrowError {
     Failed(#[from] VolumeIoError),
 }
 
-/// Creates the image of an empty volume whose root directory is world-writable. The size is rounded up to
-/// whole 4 KiB blocks. A crash leaves either a complete image or none, and possibly a file `IMAGE.new`, which
-/// the next attempt replaces.
+/// Creates the disk image of an empty volume whose root directory is world-writable. The size is rounded up
+/// to whole 4 KiB blocks. A crash leaves either a complete image or none, and possibly a file `IMAGE.new`,
+/// which the next attempt replaces.
 ///
 /// # Errors
 /// Fails if the image already exists, the size is too small, mke2fs is missing, or on I/O errors.
@@ -109,7 +109,7 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     Ok(sync_parent(image)?)
 }
 
-/// Checks that an untrusted image has an ext4 superblock without multi-mount protection. This doesn't
+/// Checks that an untrusted disk image has an ext4 superblock without multi-mount protection. This doesn't
 /// validate the file system; only `e2fsck` does.
 pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
     // The superblock starts at byte 1024, with the magic number at 0x38 and the incompatible features at 0x60
@@ -228,7 +228,7 @@ fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoErro
     Ok(file)
 }
 
-/// Formats an image as ext4. A sparse file reads as zeroes, so nothing needs to be zeroed.
+/// Formats a volume's disk image as ext4. A sparse file reads as zeroes, so nothing needs to be zeroed.
 fn format_ext4(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     let mut command = Command::new("mke2fs");
     // Ignore the node's mke2fs.conf, which is meant for other file systems.
@@ -248,8 +248,8 @@ fn format_ext4(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     Err(CreateError::Mke2fs { image: image.to_owned(), message })
 }
 
-/// Returns the journal size for a volume. The whole journal is eventually written, so all of it is copied in
-/// a migration.
+/// Returns the ext4 journal size for a volume, in MiB. It is kept small, because the whole journal is
+/// eventually written, so all of it is copied in a migration.
 fn journal_mib(size_bytes: u64) -> u64 {
     (size_bytes >> 25).clamp(4, 64)
 }

@@ -1,4 +1,4 @@
-//! Reads the blocks of an image sequentially as stream records.
+//! Reads the blocks of a volume's disk image sequentially, as data and hole records to send to another node.
 //!
 //! The reader uses readahead and keeps its page cache footprint small.
 
@@ -19,16 +19,16 @@ use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 /// turn.
 const READAHEAD_EXTENTS: usize = 64;
 
-/// Maximum amount of already read data that may stay in the page cache.
+/// Maximum bytes of a disk image that may stay in the page cache after they have been read.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
-/// Makes one sequential pass over an image, which may be written to concurrently.
+/// Reads a volume's disk image in one sequential pass. The image may be written to concurrently.
 pub(crate) struct ImageReader<'a> {
     image: &'a File,
     path: &'a Path,
     extents: Extents<'a>,
     ahead: VecDeque<Extent>,
-    /// Offset up to which the image has been read.
+    /// Offset up to which the volume's disk image has been read.
     offset: u64,
     cached: u64,
     buffer: Vec<u8>,
@@ -40,13 +40,13 @@ impl<'a> ImageReader<'a> {
         Self { image, path, extents, ahead, offset: 0, cached: 0, buffer: vec![0; to_usize(DATA_BYTES_MAX)] }
     }
 
-    /// Returns the end offset of the last record read.
+    /// Returns the offset up to which the volume's disk image has been read.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Reads the next run of `blocks` as a data or hole record. Between calls, the set may change only before
-    /// [`Self::offset`].
+    /// Reads the disk image's next consecutive blocks that are in `blocks`, as a data or hole record. Between
+    /// calls, `blocks` may change only at offsets below [`Self::offset`].
     pub(crate) fn next(&mut self, blocks: &BlockSet) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
         if self.cached > CACHED_BYTES_MAX {
             drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
@@ -84,8 +84,8 @@ impl<'a> ImageReader<'a> {
     }
 }
 
-/// Drops an image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and the
-/// kernel starts writing them back.
+/// Drops a disk image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and
+/// the kernel starts writing them back.
 pub(crate) fn drop_page_cache(
     image: &File,
     path: &Path,

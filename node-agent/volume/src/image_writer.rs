@@ -1,4 +1,5 @@
-//! Writes stream records into an image. Records are untrusted, and nothing is written beyond the image's end.
+//! Writes received data and hole records into a volume's disk image. Records are untrusted, and nothing is
+//! written beyond the image's end.
 
 use std::fs::{File, OpenOptions};
 use std::ops::Range;
@@ -15,7 +16,7 @@ use crate::stream::StreamRecord;
 /// Amount of dirty data in the page cache at which writeback is started.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
-/// An image that is open for writing stream records.
+/// A volume's disk image, open for writing the data and holes received from another node.
 #[derive(Debug)]
 pub(crate) struct ImageWriter {
     path: PathBuf,
@@ -25,13 +26,13 @@ pub(crate) struct ImageWriter {
 }
 
 impl ImageWriter {
-    /// Creates an empty image. Fails if the file already exists.
+    /// Creates an empty disk image for a volume. Fails if the file already exists.
     pub(crate) fn create(path: &Path) -> Result<Self, VolumeIoError> {
         let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
         Ok(Self::new(path, open.map_err(failed("create", path))?, 0))
     }
 
-    /// Opens an existing image for writing.
+    /// Opens a volume's existing disk image for writing.
     pub(crate) fn open(path: &Path) -> Result<Self, VolumeIoError> {
         let open = OpenOptions::new().read(true).write(true).open(path);
         let image = open.map_err(failed("open", path))?;
@@ -51,15 +52,15 @@ impl ImageWriter {
         self.size_bytes
     }
 
-    /// Extends the image to `size_bytes` with a hole.
+    /// Extends the volume's disk image to `size_bytes` with a hole.
     pub(crate) fn set_len(&mut self, size_bytes: u64) -> Result<(), VolumeIoError> {
         self.image.set_len(size_bytes).map_err(failed("extend", &self.path))?;
         self.size_bytes = size_bytes;
         Ok(())
     }
 
-    /// Writes a data record or punches a hole, and returns the byte range. Returns `None` if the range is
-    /// empty, unaligned or out of bounds.
+    /// Applies a received record to the disk image, by writing its data or punching a hole, and returns the
+    /// byte range. Returns `None` if the range is empty, unaligned or out of bounds.
     pub(crate) fn write(&mut self, record: StreamRecord<'_>) -> Result<Option<Range<u64>>, VolumeIoError> {
         let Some(range) = record.range().filter(|range| is_within(range, self.size_bytes)) else {
             return Ok(None);
@@ -78,26 +79,26 @@ impl ImageWriter {
         Ok(Some(range))
     }
 
-    /// Allocates disk space for a byte range, even beyond the end of the image, without changing its
-    /// contents.
+    /// Allocates disk space for a byte range of the volume's disk image, even beyond its end, without
+    /// changing its contents.
     pub(crate) fn reserve(&self, range: Range<u64>) -> Result<(), VolumeIoError> {
         fallocate(&self.image, FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)
             .map_err(failed("reserve disk space for", &self.path))
     }
 
-    /// Flushes the image's data to disk.
+    /// Flushes the data of the volume's image file to disk.
     pub(crate) fn sync(&self) -> Result<(), VolumeIoError> {
         self.image.sync_data().map_err(failed("sync", &self.path))
     }
 
-    /// Starts writeback of the image's dirty pages and drops its clean ones from the page cache.
+    /// Starts writeback of the disk image's dirty pages and drops its clean ones from the page cache.
     pub(crate) fn write_back(&mut self) -> Result<(), VolumeIoError> {
         self.cached = 0;
         drop_page_cache(&self.image, &self.path, None)
     }
 }
 
-/// Whether `range` is non-empty, block-aligned and within an image of `size_bytes`.
+/// Whether `range` is non-empty, block-aligned and within a disk image of `size_bytes`.
 fn is_within(range: &Range<u64>, size_bytes: u64) -> bool {
     let whole = range.start.is_multiple_of(BLOCK_BYTES) && range.end.is_multiple_of(BLOCK_BYTES);
     !range.is_empty() && whole && range.end <= size_bytes

@@ -1,4 +1,4 @@
-//! Loop devices, which expose volume images as block devices.
+//! Loop devices, which expose volumes' disk images as block devices.
 //!
 //! An image must never be attached to two loop devices: two file systems would write to it, each with its own
 //! view of the free blocks. So an existing device is reused, and the image is locked during the lookup.
@@ -22,10 +22,10 @@ use crate::sys;
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
 
-/// Maximum number of attach attempts. Another process can take a free loop device first.
+/// Maximum number of attempts to attach a loop device. Another process can take the free device first.
 const ATTACH_ATTEMPTS: usize = 100;
 
-/// An error while attaching an image to a loop device.
+/// An error while attaching a volume's disk image to a loop device.
 #[derive(Debug, Error)]
 pub enum AttachError {
     /// The kernel has no loop device support, or `/dev/loop-control` is inaccessible.
@@ -41,7 +41,7 @@ pub enum AttachError {
     Failed(#[from] VolumeIoError),
 }
 
-/// A loop device backed by an image. It stays attached as long as this value or a mount uses it.
+/// A loop device backed by a volume's disk image. It stays attached as long as this value or a mount uses it.
 #[derive(Debug)]
 pub(crate) struct LoopDevice {
     file: File,
@@ -119,7 +119,7 @@ impl LoopDevice {
         }
     }
 
-    /// Updates the device's capacity to the current size of its image.
+    /// Updates the loop device's capacity to the current size of its backing file.
     pub(crate) fn refresh_capacity(&self) -> Result<(), VolumeIoError> {
         sys::set_loop_capacity(&self.file).map_err(failed("update the capacity of", &self.path))
     }

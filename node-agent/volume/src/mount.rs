@@ -41,12 +41,12 @@ const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// An error while mounting, unmounting or operating on a mounted volume.
 #[derive(Debug, Error)]
 pub enum MountError {
-    /// The image could not be attached to a loop device.
+    /// The volume's disk image could not be attached to a loop device.
     #[error(transparent)]
     Attach(#[from] AttachError),
     #[error("the kernel does not support ext4; run `modprobe ext4`")]
     NoExt4,
-    /// The image contains no mountable ext4 file system.
+    /// The volume's disk image contains no mountable ext4 file system.
     #[error("the file system in {image} is corrupt; check it with `e2fsck -f {image}`")]
     Corrupt { image: PathBuf },
     #[error("another file system is already mounted at {dir}; unmount it first")]
@@ -60,22 +60,23 @@ pub enum MountError {
     Failed(#[from] VolumeIoError),
 }
 
-/// When an image's disk space is allocated.
+/// Whether disk space for a volume's image file is allocated on demand (thin) or up front (thick).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provisioning {
     /// Blocks are allocated when they are written and released when their file is deleted. Writes fail while
     /// the node's disk is full.
     Thin,
-    /// The image is fully allocated when it is mounted, so a full disk doesn't affect the volume.
+    /// The volume's image file is fully allocated when it is mounted, so a full disk doesn't affect the
+    /// volume.
     Thick {
-        /// Disk space that must remain free after the allocation.
+        /// Space that must remain free on the node's disk after the volume is fully allocated.
         reserve_bytes: u64,
     },
 }
 
 impl Provisioning {
-    /// Allocates the first `size_bytes` of a thick image without changing its length or contents. Does
-    /// nothing for a thin image.
+    /// With thick provisioning, allocates disk space for the first `size_bytes` of a volume's image file,
+    /// without changing its length or contents. Does nothing with thin provisioning.
     ///
     /// # Errors
     /// Fails if the disk has too little free space, or its file system doesn't support fallocate(2).
@@ -101,18 +102,18 @@ impl Provisioning {
 /// Space and inode usage of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FilesystemUsage {
-    /// Total capacity for files, slightly less than the image's size.
+    /// Total capacity for files, slightly less than the size of the volume's disk image.
     pub size_bytes: u64,
     pub used_bytes: u64,
     pub free_bytes: u64,
-    /// Space that the sparse image occupies on the node's disk.
+    /// Space that the volume's sparse image file occupies on the node's disk.
     pub disk_bytes: u64,
     pub used_inodes: u64,
     pub free_inodes: u64,
 }
 
-/// Mounts an image at `dir` with `nodev` and `nosuid`. Does nothing if it is already mounted there. If it is
-/// mounted elsewhere, even in another mount namespace, both mounts share one file system.
+/// Mounts a volume's disk image at `dir` with `nodev` and `nosuid`. Does nothing if it is already mounted
+/// there. If it is mounted elsewhere, even in another mount namespace, both mounts share one file system.
 ///
 /// # Errors
 /// Fails if the kernel lacks loop devices or ext4, the image is corrupt, or `dir` is missing or has another
@@ -174,7 +175,7 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
     Err(MountError::Busy { dir: dir.to_owned() })
 }
 
-/// Returns the usage of the volume mounted at `dir`, and the disk space that its image occupies.
+/// Returns the usage of the volume mounted at `dir`, and the disk space that its image file occupies.
 pub fn usage(image: &Path, dir: &Path) -> Result<FilesystemUsage, MountError> {
     let (volume, _) = open_volume(dir)?;
     let sizes = fstatvfs(&volume).map_err(failed("query the usage of", dir))?;
@@ -195,8 +196,9 @@ pub fn sync(dir: &Path) -> Result<(), MountError> {
     Ok(syncfs(&volume).map_err(failed("sync the volume at", dir))?)
 }
 
-/// Flushes a volume to its image and blocks all writes until the returned guard is dropped. Several threads
-/// may hold guards at once, for example for a backup and a replica. Dropping the last one thaws the volume.
+/// Freezes a volume's file system: flushes it to its disk image and blocks all writes until the returned
+/// guard is dropped. Several threads may hold guards at once, for example for a backup and for replication.
+/// Dropping the last one thaws the volume.
 ///
 /// A killed process leaves its volumes frozen, so thaw every mounted volume at startup.
 ///
@@ -213,7 +215,8 @@ pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
     Ok(VolumeFreezeGuard { dir: dir.to_owned(), holders: Arc::clone(&holders), thaws: locked.thaws })
 }
 
-/// Thaws the volume mounted at `dir`, regardless of outstanding guards. Does nothing if it isn't frozen.
+/// Thaws the volume mounted at `dir`, even if a `VolumeFreezeGuard` for it still exists. Does nothing if it
+/// isn't frozen.
 pub fn thaw(dir: &Path) -> Result<(), MountError> {
     lock(&holders_of(dir)).thaw(dir)
 }
@@ -222,7 +225,8 @@ pub fn thaw(dir: &Path) -> Result<(), MountError> {
 #[derive(Debug)]
 #[must_use = "the volume is thawed when this is dropped"]
 pub struct VolumeFreezeGuard {
-    /// The mount point. An open descriptor would keep the volume from being unmounted.
+    /// The volume's mount point. Stored as a path, because an open descriptor would keep the volume from
+    /// being unmounted.
     pub(crate) dir: PathBuf,
     holders: Arc<Mutex<FreezeHolders>>,
     thaws: u64,
@@ -253,7 +257,8 @@ impl Drop for VolumeFreezeGuard {
 #[derive(Debug, Default)]
 struct FreezeHolders {
     count: usize,
-    /// Number of times the volume was thawed. Guards created before the latest thaw are stale.
+    /// Number of times the volume was thawed. A `VolumeFreezeGuard` created before the latest thaw no longer
+    /// keeps it frozen.
     thaws: u64,
 }
 

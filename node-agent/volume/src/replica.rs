@@ -1,8 +1,8 @@
-//! A replica of a volume that stays in use, updated one snapshot at a time.
+//! A volume replica: a copy of a volume that is in use on another node, updated one snapshot at a time.
 //!
-//! A snapshot is the content of the source volume while it is frozen. It arrives in rounds, of which only the
-//! last requires the freeze. The replica switches to the snapshot once all rounds are on disk and its
-//! consistency group is committed.
+//! A snapshot is the content of the source volume while it is frozen. It arrives in rounds of changed blocks,
+//! of which only the last requires the freeze. The replica switches to the snapshot once all rounds are on
+//! disk and the snapshots of all of the task's volumes (its consistency group) are committed together.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -16,22 +16,22 @@ use crate::loop_device::LoopDevice;
 use crate::replica_files::{ReplicaFiles, open, remove, write_commit_record};
 use crate::target::{ApplyError, BlockReceiver};
 
-/// An error while opening a volume replica or applying a round to it.
+/// An error while opening a volume replica or applying a round of changed blocks to it.
 #[derive(Debug, Error)]
 pub enum VolumeReplicaError {
-    /// The replica's directory is locked.
+    /// The volume replica's directory is locked, because the replica is already open.
     #[error("the volume replica in {dir} is already open in this or another process; close it first")]
     Busy { dir: PathBuf },
-    /// The replica's image is in use as a volume.
+    /// The volume replica's disk image is mounted as a volume.
     #[error("cannot update volume replica {image} while it is mounted; unmount it first")]
     Mounted { image: PathBuf },
-    /// A round arrived without a prior [`LocalReplica::start_resync`], so the sender may have skipped blocks that the
-    /// replica lacks.
+    /// A round of changed blocks arrived without a prior [`LocalReplica::start_resync`], so the sender may
+    /// have skipped blocks that the volume replica lacks.
     #[error(
         "unexpected round for volume replica {image}: no resync was started since the replica was opened or last failed"
     )]
     NotStarted { image: PathBuf },
-    /// The round could not be applied.
+    /// A round of changed blocks could not be applied to the volume replica.
     #[error(transparent)]
     Round(#[from] ApplyError),
     /// An I/O operation failed, for example because the disk is full.
@@ -39,11 +39,12 @@ pub enum VolumeReplicaError {
     Failed(#[from] VolumeIoError),
 }
 
-/// The result of receiving one round into a replica.
+/// The result of receiving one round of changed blocks into a volume replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceivedRound {
     pub summary: VolumeRoundStats,
-    /// Whether the round completed a snapshot, which [`LocalReplica::commit`] can now commit.
+    /// Whether this round of blocks completed a volume snapshot, which [`LocalReplica::commit`] can now
+    /// commit.
     pub completes_snapshot: bool,
 }
 
@@ -54,17 +55,18 @@ pub struct ReceivedRound {
 pub struct LocalReplica {
     files: ReplicaFiles,
     max_bytes: u64,
-    /// Whether the image holds a complete snapshot.
+    /// Whether the replica's disk image holds a complete snapshot of the volume.
     has_snapshot: bool,
-    /// Number of the next expected round, or `None` until a resync is started.
+    /// Number of the next round of blocks expected from the volume's sender, or `None` until
+    /// [`LocalReplica::start_resync`] is called.
     next_round: Option<u64>,
-    /// Receiver for the snapshot that is being transferred.
+    /// Receives the blocks of the volume snapshot that is being transferred.
     arriving: Option<BlockReceiver>,
 }
 
 impl LocalReplica {
-    /// Opens the replica in the existing directory `dir`. Completes a commit that a crash interrupted, and
-    /// discards a partially received snapshot.
+    /// Opens the volume replica in the existing directory `dir`. Completes a snapshot commit that a crash
+    /// interrupted, and discards a partially received snapshot.
     ///
     /// `max_bytes` is the maximum volume size. While a snapshot is being received, the replica can use twice
     /// that much disk space.
@@ -80,16 +82,16 @@ impl LocalReplica {
         Ok(copy)
     }
 
-    /// Starts a resync with a new sender and discards any incomplete snapshot. Returns the checksums that the
-    /// sender needs for [`Source::resync`]: at most 2 MiB, and empty if there is no snapshot yet. Reads the
-    /// whole image.
+    /// Starts resynchronizing the volume replica with a new sender, and discards any incomplete snapshot.
+    /// Returns the checksums that the sender needs for [`BlockSender::resync`]: at most 2 MiB, and empty if
+    /// there is no snapshot yet. Reads the whole disk image.
     ///
     /// Call this before each sender's first round, and after any error.
     ///
     /// # Errors
     /// Fails if the image is mounted, or on I/O errors.
     ///
-    /// [`Source::resync`]: crate::Source::skip
+    /// [`BlockSender::resync`]: crate::BlockSender::resync
     pub fn start_resync(&mut self) -> Result<Vec<u64>, VolumeReplicaError> {
         (self.next_round, self.arriving) = (None, None);
         self.refuse_mounted()?;
@@ -104,13 +106,13 @@ impl LocalReplica {
         Ok(sums)
     }
 
-    /// Receives one round without reading past its end. The round from [`Source::send_final`] completes a
-    /// snapshot.
+    /// Receives one round of changed volume blocks without reading past its end. The round from
+    /// [`BlockSender::send_final`] completes a volume snapshot.
     ///
     /// # Errors
     /// Fails if the stream is corrupt or invalid, or the disk is full. The replica is then unchanged.
     ///
-    /// [`Source::send_final`]: crate::Source::send_rest
+    /// [`BlockSender::send_final`]: crate::BlockSender::send_final
     pub fn receive(&mut self, round: impl Read) -> Result<ReceivedRound, VolumeReplicaError> {
         // Take both fields, so that a failure discards the snapshot and rejects further rounds.
         let (arriving, number) = (self.arriving.take(), self.next_round.take());
@@ -126,8 +128,8 @@ impl LocalReplica {
         taken
     }
 
-    /// Commits the received snapshots of a consistency group atomically: even after a crash, either all
-    /// replicas are updated or none. The replicas must be on the same file system.
+    /// Commits the received snapshots of a group of volume replicas atomically: even after a crash, either
+    /// all replicas are updated or none. The replicas must be on the same file system.
     ///
     /// # Errors
     /// Fails if a snapshot is incomplete or the disk is full; all replicas are then unchanged. After an I/O
@@ -148,8 +150,8 @@ impl LocalReplica {
         Ok(remove(&record)?)
     }
 
-    /// Returns the image's path if it holds a complete snapshot. Drop the replica before mounting or renaming
-    /// the image.
+    /// Returns the path of the volume replica's disk image, if it holds a complete snapshot. Drop the replica
+    /// before mounting or renaming the image.
     #[must_use]
     pub fn image(&self) -> Option<PathBuf> {
         self.has_snapshot.then(|| self.files.image.clone())

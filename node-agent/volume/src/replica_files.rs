@@ -1,4 +1,5 @@
-//! The on-disk files of a volume replica, and the crash-safe commit of a received snapshot into its image.
+//! The on-disk files of a volume replica, and the crash-safe commit of a received snapshot into its disk
+//! image.
 //!
 //! An incoming snapshot is staged next to the image, in a sparse file that has each block at its final
 //! offset. Once that file is synced, renaming it commits the snapshot. For the first snapshot there is no
@@ -33,24 +34,27 @@ use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::image_writer::ImageWriter;
 use crate::stream::StreamRecord;
 
-/// The files in a replica's directory, which stays locked while this value lives.
+/// The files in a volume replica's directory, which stays locked while this value lives.
 #[derive(Debug)]
 pub(crate) struct ReplicaFiles {
     lock: File,
-    /// The volume image. It holds one complete snapshot, except while a committed snapshot is being replayed.
+    /// The volume replica's disk image. It holds one complete snapshot of the volume, except while a newer,
+    /// committed snapshot is being written into it.
     pub(crate) image: PathBuf,
-    /// Staging file for the blocks of the next snapshot received so far.
+    /// Staging file for the blocks of the next volume snapshot that have been received so far.
     pub(crate) arriving: PathBuf,
-    /// The changed blocks of a committed snapshot that is not fully written to the image yet.
+    /// File with the changed blocks of a committed volume snapshot that is not fully written to the replica's
+    /// disk image yet.
     arrived: PathBuf,
-    /// Bitmap of the blocks that are valid in the committed snapshot's file, as data or as holes.
+    /// File with a bitmap of the blocks that the committed volume snapshot changes, to data or to holes.
     blocks: PathBuf,
-    /// Symlink to the group's commit record. The staged snapshot is committed if it resolves.
+    /// Symlink to the commit record, a file shared by all volume replicas that are committed together. The
+    /// staged volume snapshot counts as committed once that file exists.
     decision: PathBuf,
 }
 
 impl ReplicaFiles {
-    /// Locks a replica's directory. Returns `None` if it is already locked.
+    /// Locks a volume replica's directory. Returns `None` if it is already locked.
     pub(crate) fn lock(dir: &Path) -> Result<Option<Self>, VolumeIoError> {
         let lock = File::open(dir).map_err(failed("open", dir))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -62,12 +66,13 @@ impl ReplicaFiles {
         Ok(Some(Self { lock, image, arriving, arrived, blocks, decision }))
     }
 
-    /// Whether a committed snapshot still has to be written to the image.
+    /// Whether a committed volume snapshot still has to be written to the replica's disk image.
     pub(crate) fn has_pending_commit(&self) -> Result<bool, VolumeIoError> {
         Ok(exists(&self.arrived)? || exists(&self.decision)?)
     }
 
-    /// Completes a committed snapshot or discards an uncommitted one. Returns whether an image exists.
+    /// Finishes applying a committed volume snapshot, or discards an uncommitted one. Returns whether the
+    /// replica has a disk image.
     pub(crate) fn recover(&self) -> Result<bool, VolumeIoError> {
         if exists(&self.decision)? && exists(&self.arriving)? {
             rename(&self.arriving, if exists(&self.image)? { &self.arrived } else { &self.image })?;
@@ -84,8 +89,9 @@ impl ReplicaFiles {
         exists(&self.image)
     }
 
-    /// Prepares the staged snapshot, which must be synced and consist of `blocks`. It is committed as soon as
-    /// the file `record` exists. The image's contents are not changed.
+    /// First phase of the two-phase commit of a staged volume snapshot, which must be synced and consist of
+    /// `blocks`. The snapshot is committed as soon as the file `record` exists. The contents of the replica's
+    /// disk image are not changed.
     pub(crate) fn prepare(&self, blocks: &BlockSet, record: &Path) -> Result<(), VolumeIoError> {
         if exists(&self.image)? {
             self.reserve(blocks)?;
@@ -98,16 +104,16 @@ impl ReplicaFiles {
         sync_parent(&self.decision)
     }
 
-    /// Returns a unique path for a commit record in this directory, which no prepared replica can already
-    /// refer to.
+    /// Returns a unique path in the volume replica's directory for a commit record, the file whose creation
+    /// commits a group's snapshots. No replica left from an earlier commit can already point to it.
     pub(crate) fn new_commit_record_path(&self) -> Result<PathBuf, VolumeIoError> {
         let unique = RandomState::new().hash_one(std::process::id());
         let record = self.image.with_file_name(format!("commit-{unique:016x}"));
         std::path::absolute(&record).map_err(failed("resolve", &record))
     }
 
-    /// Reserves the disk space that the image will need, so that a full disk is detected while the snapshot
-    /// can still be rejected.
+    /// Reserves the space that the replica's disk image will need for a staged volume snapshot, so that a
+    /// full disk is detected while the snapshot can still be rejected.
     fn reserve(&self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
         let mut image = ImageWriter::open(&self.image)?;
         let (arriving, size_bytes) = open(&self.arriving)?;
@@ -123,7 +129,8 @@ impl ReplicaFiles {
         Ok(())
     }
 
-    /// Releases the space reserved for those of `blocks` that are holes in the image.
+    /// Releases the disk space reserved for those of `blocks` that are holes in the volume replica's disk
+    /// image.
     fn release_reserved(&self, image: &mut ImageWriter, blocks: &BlockSet) -> Result<(), VolumeIoError> {
         let (file, size_bytes) = open(&self.image)?;
         // Reserved space is reported as a hole only if its zero pages aren't in the page cache.
@@ -138,7 +145,7 @@ impl ReplicaFiles {
         image.set_len(size_bytes)
     }
 
-    /// Writes the committed snapshot into the image.
+    /// Writes the committed volume snapshot into the replica's disk image.
     fn replay_committed(&self) -> Result<(), VolumeIoError> {
         let blocks = fs::read(&self.blocks).map_err(failed("read", &self.blocks))?;
         let blocks = BlockSet::from_bytes(&blocks);
@@ -163,13 +170,14 @@ impl Drop for ReplicaFiles {
     }
 }
 
-/// Creates the commit record, which commits every replica that was prepared with it.
+/// Creates the commit record: an empty file whose existence commits the staged snapshot of every volume
+/// replica that was prepared with its path.
 pub(crate) fn write_commit_record(record: &Path) -> Result<(), VolumeIoError> {
     File::create_new(record).and_then(|file| file.sync_all()).map_err(failed("create", record))?;
     sync_parent(record)
 }
 
-/// Opens an image for reading and returns it with its size in bytes.
+/// Opens a volume's disk image for reading and returns it with its size in bytes.
 pub(crate) fn open(path: &Path) -> Result<(File, u64), VolumeIoError> {
     let file = File::open(path).map_err(failed("open", path))?;
     let size_bytes = file.metadata().map_err(failed("stat", path))?.len();

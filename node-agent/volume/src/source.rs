@@ -4,7 +4,8 @@
 //! the read and is tracked then, so the next round sends the block again. During the final round the volume
 //! is frozen.
 //!
-//! If the tracker fails its audit, the image is compared with the checksums of what was sent, and whatever differs is sent.
+//! If the tracked writes don't match the loop device's I/O counters, the volume's disk image is compared with
+//! the checksums of what was sent, and whatever differs is sent.
 //!
 //! The image is read through the page cache of the underlying file system, which the loop device bypasses
 //! (direct I/O). Reads are still correct, because each round first takes the list of written blocks, then
@@ -36,24 +37,26 @@ pub enum SendError {
     /// The mounted volume could not be opened or synced.
     #[error(transparent)]
     Mount(#[from] MountError),
-    /// The volume mounted at the directory is not backed by the image.
+    /// The volume mounted at `dir` is not backed by the disk image `image`.
     #[error("the volume mounted at {dir} is not, or is no longer, backed by {image}")]
     OtherVolume { image: PathBuf, dir: PathBuf },
-    /// The final round was requested with the freeze guard of a different volume.
+    /// [`BlockSender::send_final`] was called with the freeze guard of a different volume.
     #[error("the volume at {dir} is not frozen")]
     NotFrozen { dir: PathBuf },
     #[error("failed to track writes to the volume")]
     Track(#[from] TrackError),
-    /// The image could not be read.
+    /// The volume's disk image could not be read.
     #[error(transparent)]
     Failed(#[from] VolumeIoError),
-    /// Writing to the stream failed.
+    /// Writing the volume's blocks to the output stream failed.
     #[error("failed to send the volume")]
     Send(#[source] io::Error),
-    /// The image was modified while it had to stay unchanged, so the copy may be inconsistent.
+    /// The volume's disk image was modified while it had to stay unchanged, so the receiver's copy may be
+    /// inconsistent.
     #[error("volume image {image} was modified while it was being sent")]
     Modified { image: PathBuf },
-    /// An earlier round failed, so the receiver's state is unknown.
+    /// An earlier round of sending the volume's blocks failed, so the state of the receiver's copy is
+    /// unknown.
     #[error("an earlier round of this volume transfer failed; restart the transfer")]
     Poisoned,
 }
@@ -84,8 +87,9 @@ pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<V
     out.finish(true).map_err(SendError::Send)
 }
 
-/// Sends a mounted volume in rounds. After a failed round it is unusable until [`BlockSender::resync`] is called. It
-/// doesn't keep the volume from being unmounted.
+/// Sends a mounted volume's blocks in rounds, each with the blocks written since the previous one. After a
+/// failed round it is unusable until [`BlockSender::resync`] is called. It doesn't keep the volume from being
+/// unmounted.
 #[derive(Debug)]
 pub struct BlockSender {
     path: PathBuf,
@@ -95,10 +99,10 @@ pub struct BlockSender {
     device_number: u64,
     tracker: WriteTracker,
     on_gap: GapHandler,
-    /// The device's counters when its changes were last collected.
+    /// The loop device's I/O counters when its written blocks were last collected.
     collected_at: Sectors,
     sent: SentChecksums,
-    /// Blocks that are missing or outdated at the receiver.
+    /// Blocks that are missing or outdated in the receiver's copy of the volume.
     dirty: BlockSet,
     rounds: u64,
     poisoned: bool,
@@ -145,20 +149,22 @@ impl BlockSender {
         })
     }
 
-    /// Sets a callback for when the tracked writes don't match the device's counters. The copy is still
-    /// correct then, but the whole image has to be read, possibly while the volume is frozen.
+    /// Sets a callback for when the volume's tracked writes don't match the loop device's I/O counters, so
+    /// that some may have been missed. The receiver's copy is still correct then, but the whole disk image
+    /// has to be read to find the differences, possibly while the volume is frozen.
     #[must_use]
     pub fn on_gap(self, handler: impl Fn(TrackingGap) + Send + 'static) -> Self {
         Self { on_gap: GapHandler(Box::new(handler)), ..self }
     }
 
-    /// Restarts the transfer against a replica that has the checksums `sums` (from [`LocalReplica::start_resync`]).
-    /// The next round is number 0 and sends only the chunks that differ, plus any blocks written from now on.
+    /// Restarts the transfer against a volume replica that has the checksums `sums` (from
+    /// [`LocalReplica::start_resync`]). The next round of blocks is number 0 and has only the chunks that
+    /// differ, plus any blocks written from now on.
     ///
     /// # Errors
     /// Fails if the image can't be read.
     ///
-    /// [`LocalReplica::start_resync`]: crate::SecondCopy::begin
+    /// [`LocalReplica::start_resync`]: crate::LocalReplica::start_resync
     pub fn resync(&mut self, sums: &[u64]) -> Result<(), SendError> {
         self.poisoned = true;
         // As in a round, take the list of written blocks first and only then read the image from disk.
@@ -169,7 +175,7 @@ impl BlockSender {
         Ok(())
     }
 
-    /// Syncs the volume and returns the number of data bytes that the next round would send.
+    /// Syncs the volume and returns the bytes of block data that remain to be sent.
     ///
     /// # Errors
     /// Fails if the volume is no longer mounted, or on I/O errors.
@@ -183,9 +189,9 @@ impl BlockSender {
         Ok(bytes)
     }
 
-    /// Sends one round, stopping early when `goes_on` returns false; it is called before each record of at
-    /// most 1 MiB. Unsent blocks carry over to the next round. Only writes that have reached the image are
-    /// included, so call [`BlockSender::pending`] first.
+    /// Sends one round of the volume's changed blocks, stopping early when `should_continue` returns false;
+    /// it is called before each record of at most 1 MiB. Unsent blocks carry over to the next round. Only
+    /// writes that have reached the disk image are included, so call [`BlockSender::pending`] first.
     ///
     /// # Errors
     /// Fails if the image can't be read, or writing to `out` fails.
@@ -197,8 +203,8 @@ impl BlockSender {
         self.round(out, should_continue, Activity::Live)
     }
 
-    /// Sends the final round of a frozen volume, after which the receiver has exactly the same files. Free
-    /// blocks may still differ, because ext4 can discard them later.
+    /// Sends the last changed blocks of a frozen volume, after which the receiver has exactly the same files.
+    /// Free blocks may still differ, because ext4 can discard them later.
     ///
     /// # Errors
     /// As for [`BlockSender::send_while`], and if `frozen` belongs to another volume or this volume was thawed and
@@ -214,15 +220,15 @@ impl BlockSender {
         self.round(out, &|| true, Activity::Frozen)
     }
 
-    /// Whether the image is still exactly what [`BlockSender::send_final`] sent, including free blocks, judging by
-    /// the device's counters alone.
+    /// Whether the volume's disk image is still exactly what [`BlockSender::send_final`] sent, including free
+    /// blocks, judging by the loop device's I/O counters alone.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
         Ok(now.is_idle && now.sectors == self.collected_at)
     }
 
-    /// For fault injection: discards the writes that haven't been sent yet, in a way that the audit doesn't
-    /// detect.
+    /// For fault injection: forgets the volume writes that haven't been sent yet, in a way that the check
+    /// against the device's I/O counters doesn't detect.
     pub fn lose_pending_writes(&mut self) -> Result<(), SendError> {
         self.pending()?;
         self.dirty = BlockSet::default();
@@ -257,7 +263,8 @@ impl BlockSender {
         Ok(summary)
     }
 
-    /// Adds the newly written blocks to the set of blocks to send, and returns the image's size.
+    /// Adds the newly written blocks to the set of blocks to send, and returns the size of the volume's disk
+    /// image.
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
         let was_spent = std::mem::replace(&mut self.poisoned, true);
@@ -270,8 +277,8 @@ impl BlockSender {
         Ok(size_bytes)
     }
 
-    /// Takes the tracked changes. Fails if the volume was remounted on a different loop device, which isn't
-    /// tracked.
+    /// Marks the blocks written since the last call for sending. Returns the disk image's size, and any gap
+    /// in write tracking. Fails if the volume was remounted on a different loop device, which isn't tracked.
     fn take_changes(&mut self, activity: Activity) -> Result<(u64, Option<TrackingGap>), SendError> {
         if open_volume(&self.dir)?.1 != self.device_number {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
@@ -283,7 +290,7 @@ impl BlockSender {
         Ok((self.image.metadata().map_err(failed("stat", &self.path))?.len(), changes.gap))
     }
 
-    /// Recomputes from checksums which blocks the receiver lacks. Reads the whole image.
+    /// Recomputes from checksums which blocks of the volume the receiver lacks. Reads the whole disk image.
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
         let same = matching_ranges(&self.image, &self.path, size_bytes, &self.sent.list())?;
         self.dirty.insert(0..size_bytes);

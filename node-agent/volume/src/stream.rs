@@ -1,5 +1,5 @@
-//! The wire format of one round: a sequence of records, each a header of four little-endian `u64`s followed
-//! by its data.
+//! The wire format of one round of a volume transfer: a sequence of records, each a header of four
+//! little-endian `u64`s followed by its data.
 //!
 //! ```text
 //! kind, first, second, checksum                kind    first     second
@@ -22,12 +22,12 @@ use twox_hash::XxHash3_64;
 use crate::VolumeRoundStats;
 use crate::blocks::to_usize;
 
-/// Maximum data length of one record.
+/// Maximum data length of one record in a volume stream.
 pub(crate) const DATA_BYTES_MAX: u64 = 1 << 20;
 
 const HEADER_BYTES: usize = 32;
 
-/// Kind of the first record, which doubles as magic number and format version.
+/// The `kind` field of a volume stream's first record, which doubles as magic number and format version.
 const START: u64 = u64::from_le_bytes(*b"volume 1");
 const DATA: u64 = 1;
 const HOLE: u64 = 2;
@@ -38,24 +38,24 @@ const END: u64 = 3;
 pub enum StreamError {
     #[error("failed to read the volume stream")]
     Read(#[from] io::Error),
-    /// The stream ended before its last record.
+    /// The volume stream ended before its last record.
     #[error("volume stream is truncated after {bytes} bytes")]
     Truncated {
-        /// Stream offset of the incomplete record.
+        /// Offset of the incomplete record in the volume stream.
         bytes: u64,
     },
-    /// A record has an unknown kind.
+    /// A record in the volume stream has an unknown kind.
     #[error(
         "unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an unsupported format version"
     )]
     Unknown {
-        /// Stream offset of the record.
+        /// Offset of the unknown record in the volume stream.
         bytes: u64,
     },
-    /// A record is corrupt, missing, repeated or out of order.
+    /// A record in the volume stream is corrupt, missing, repeated or out of order.
     #[error("checksum mismatch at byte {bytes} of the volume stream")]
     Checksum {
-        /// Stream offset of the record.
+        /// Offset in the volume stream of the record whose checksum doesn't match.
         bytes: u64,
     },
     #[error("volume stream record of {data_bytes} bytes exceeds the maximum of {DATA_BYTES_MAX} bytes")]
@@ -65,19 +65,20 @@ pub enum StreamError {
 /// One record of a volume stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamRecord<'a> {
-    /// Starts a round and sets the image's size.
+    /// Starts a round of changed blocks, and sets the size of the volume's disk image.
     Start { round: u64, size_bytes: u64 },
-    /// Block data at an offset in the image.
+    /// Block data at an offset in the volume's disk image.
     Data { offset: u64, data: &'a [u8] },
-    /// A range of the image that was never written or has been discarded.
+    /// A range of the volume's disk image that was never written or has been discarded.
     Hole { offset: u64, bytes: u64 },
-    /// Ends a round. `complete` means that the source was frozen and the copy is now identical to it.
+    /// Ends a round of changed blocks. `complete` means that the source volume was frozen and the receiver's
+    /// copy is now identical to it.
     End { complete: bool },
 }
 
 impl<'a> StreamRecord<'a> {
-    /// Returns the byte range of the image that the record covers, or `None` for start and end records and
-    /// for ranges that overflow.
+    /// Returns the byte range of the volume's disk image that the record covers, or `None` for start and end
+    /// records and for ranges that overflow.
     pub(crate) fn range(self) -> Option<Range<u64>> {
         let (offset, bytes) = match self {
             Self::Data { offset, data } => (offset, data.len() as u64),
@@ -107,7 +108,7 @@ impl<'a> StreamRecord<'a> {
     }
 }
 
-/// Writes the records of one round.
+/// Writes the records of one round of a volume transfer.
 pub(crate) struct RecordWriter<W> {
     out: W,
     sums: Checksums,
@@ -130,7 +131,7 @@ impl<W: Write> RecordWriter<W> {
         Ok(())
     }
 
-    /// Writes the end record and flushes the stream.
+    /// Writes the record that ends this round of the volume transfer, and flushes the stream.
     pub(crate) fn finish(mut self, complete: bool) -> io::Result<VolumeRoundStats> {
         self.write(StreamRecord::End { complete })?;
         self.out.flush()?;
@@ -138,7 +139,7 @@ impl<W: Write> RecordWriter<W> {
     }
 }
 
-/// Reads the records of one round, without reading past its end.
+/// Reads the records of one round of a volume transfer, without reading past its end.
 pub(crate) struct RecordReader<R> {
     source: R,
     sums: Checksums,
@@ -205,7 +206,7 @@ fn fill(source: &mut impl Read, buffer: &mut [u8], bytes: u64) -> Result<(), Str
     })
 }
 
-/// Computes the checksums of a round's records in sequence.
+/// Computes, in sequence, the checksums of the records in one round of a volume transfer.
 ///
 /// The last record's checksum covers all others, which detects missing or repeated records. Every other
 /// checksum covers only its own record, so identical content yields identical bytes, which backups can

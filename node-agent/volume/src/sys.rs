@@ -55,7 +55,7 @@ pub(crate) fn free_loop_device(control: &File) -> Result<u32> {
     u32::try_from(number).map_err(|_| Errno::RANGE)
 }
 
-/// Attaches an image to a loop device. Fails with `EBUSY` if another process claimed the device first.
+/// Attaches a disk image to a loop device. Fails with `EBUSY` if another process claimed the device first.
 pub(crate) fn attach(device: &File, image: &File) -> Result<()> {
     let image = u32::try_from(image.as_raw_fd()).map_err(|_| Errno::BADF)?;
     let flags = AUTOCLEAR | DIRECT_IO;
@@ -114,6 +114,8 @@ pub(crate) fn resize_ext4(dir: &File, mut blocks: u64) -> Result<()> {
     unsafe { ioctl(dir, opcode::write::<u64>(b'f', 16), (&raw mut blocks).cast()) }.map(drop)
 }
 
+/// Calls ioctl(2) on `file`.
+///
 /// # Safety
 /// `argument` must be valid for `request`.
 unsafe fn ioctl(file: &File, request: u32, argument: *mut c_void) -> Result<c_int> {

@@ -1,7 +1,7 @@
 //! The receiving side of a volume transfer: builds a copy of the volume, round by round.
 //!
-//! The stream is untrusted: the image never exceeds its size limit, and nothing is written beyond its end.
-//! The image must not be mounted before the transfer is finished.
+//! The stream is untrusted: the volume's disk image never exceeds its size limit, and nothing is written
+//! beyond its end. The image must not be mounted before the transfer is finished.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -15,32 +15,34 @@ use crate::image::sync_parent;
 use crate::image_writer::ImageWriter;
 use crate::stream::{RecordReader, StreamError, StreamRecord};
 
-/// An error while applying a round. The copy is unusable afterwards and must be deleted.
+/// An error while applying a round of changed blocks to the local copy of a volume. The copy is unusable
+/// afterwards and must be deleted.
 #[derive(Debug, Error)]
 pub enum ApplyError {
-    /// The stream could not be read or is corrupt.
+    /// The stream of volume blocks could not be read or is corrupt.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The records violate the stream protocol.
+    /// The received records violate the volume stream's protocol.
     #[error("invalid volume stream: {reason}")]
     InvalidStream { reason: &'static str },
-    /// A round is missing or repeated.
+    /// A round of changed volume blocks is missing or repeated.
     #[error("unexpected round {found} in the volume stream, expected round {expected}")]
     Round { found: u64, expected: u64 },
     #[error("volume size of {size_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge { size_bytes: u64, max_bytes: u64 },
-    /// The final round has not been received.
+    /// The volume's last changed blocks, which the sender sends while the volume is frozen, have not been
+    /// received.
     #[error("volume image {image} is incomplete: the source has not sent the final round")]
     Incomplete { image: PathBuf },
-    /// The copy could not be written.
+    /// The local copy of the volume could not be written.
     #[error(transparent)]
     Failed(#[from] VolumeIoError),
-    /// An earlier round failed, so the copy's state is unknown.
+    /// An earlier round of the volume transfer failed, so the state of the local copy is unknown.
     #[error("an earlier round of this volume transfer failed; restart the transfer")]
     Poisoned,
 }
 
-/// Receives the rounds of a volume transfer into an image file.
+/// Receives a volume from another node, in rounds of changed blocks, and writes it to a disk image file.
 #[derive(Debug)]
 pub struct BlockReceiver {
     image: ImageWriter,
@@ -62,8 +64,8 @@ impl BlockReceiver {
         Self::open_at_round(image, max_bytes, 0, 0)
     }
 
-    /// Starts receiving at round number `rounds` of an ongoing transfer whose volume has `size_bytes`. The
-    /// new file contains only the blocks received from then on.
+    /// Starts receiving in the middle of an ongoing volume transfer, at round number `rounds`, for a volume
+    /// of `size_bytes`. The new file contains only the blocks received from then on.
     pub(crate) fn open_at_round(
         image: &Path,
         max_bytes: u64,
@@ -78,7 +80,7 @@ impl BlockReceiver {
         Ok(Self { image, received, max_bytes, rounds, complete: false, poisoned: false })
     }
 
-    /// Applies one round to the image, without reading past the round's end.
+    /// Writes one round of changed blocks to the volume's disk image, without reading past the round's end.
     ///
     /// # Errors
     /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then unusable.
@@ -106,7 +108,7 @@ impl BlockReceiver {
         Ok(records.summary)
     }
 
-    /// Syncs the copy to disk, after which it can be mounted.
+    /// Syncs the received copy of the volume to disk, after which it can be mounted.
     ///
     /// # Errors
     /// Fails if the final round hasn't been received, or on I/O errors.
@@ -117,7 +119,8 @@ impl BlockReceiver {
         Ok(self.image.sync()?)
     }
 
-    /// Whether the last round applied was the final round of a frozen volume.
+    /// Whether the last round of blocks applied was the final one, sent while the volume was frozen, so that
+    /// the copy is complete.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete && !self.poisoned
     }
@@ -144,8 +147,8 @@ impl BlockReceiver {
         Ok(self.image.set_len(size_bytes)?)
     }
 
-    /// Syncs the received data after every round but the final one, so that little is left to sync while the
-    /// container is frozen.
+    /// Syncs the received volume blocks to disk after every pre-copy round but the final one, so that little
+    /// is left to sync while the container is frozen.
     fn sync_precopy_round(&mut self) -> Result<(), VolumeIoError> {
         if self.complete {
             return Ok(());

@@ -25,27 +25,29 @@ use crate::mount::detached;
 const INSTANCE_PREFIX: &str = "dray-volume-";
 const EVENT: &str = "events/block/block_rq_complete";
 
-/// The unit of the tracepoint and of the device's counters, whatever the device's block size.
+/// Sector size in bytes: the unit of the block tracepoint and of a block device's I/O counters, whatever the
+/// device's block size.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
-/// A completed request that changed the device's content.
+/// A completed I/O request that changed a block device's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BlockRequest {
     pub(crate) sectors: Range<u64>,
-    /// Whether the request is a discard. All others, including write-zeroes, count as writes, as in the
-    /// device's counters.
+    /// Whether the block I/O request is a discard. All others, including write-zeroes, count as writes, as in
+    /// the device's I/O counters.
     pub(crate) is_discard: bool,
 }
 
-/// Records a device's completed requests until dropped. Dropping it waits for RCU grace periods, which takes
-/// tens of milliseconds.
+/// Records a block device's completed I/O requests with ftrace until dropped. Dropping it waits for RCU grace
+/// periods, which takes tens of milliseconds.
 #[derive(Debug)]
 pub(crate) struct BlockTrace {
     pipe: File,
-    /// The start of a line whose end hasn't been read yet.
+    /// The start of a line from `trace_pipe` whose end hasn't been read yet.
     unparsed: Vec<u8>,
     _free_buffer: File,
-    /// Declared last: the files above must be closed before the instance can be removed.
+    /// The ftrace instance. Declared last so that it is dropped last: the kernel removes it only once its
+    /// files are closed.
     #[cfg_attr(not(test), expect(dead_code, reason = "it is kept for its destructor"))]
     instance: Instance,
 }
@@ -56,7 +58,8 @@ struct Instance {
     path: String,
 }
 
-/// Removes the trace instances that killed processes have left behind. Instances in use are left alone.
+/// Removes the ftrace instances that killed agent processes have left behind. Instances in use are left
+/// alone.
 ///
 /// # Errors
 /// Fails if tracefs can't be mounted or listed.
@@ -75,7 +78,8 @@ pub fn remove_stale_traces() -> io::Result<()> {
     Ok(())
 }
 
-/// The lock keeps [`remove_stale_traces`] from removing an instance between its creation and the first open file.
+/// Locks tracefs's `instances` directory. The lock keeps [`remove_stale_traces`] from removing a new ftrace
+/// instance before its creator has opened a file in it.
 fn lock_instances(tracefs: &OwnedFd, operation: FlockOperation) -> io::Result<OwnedFd> {
     let instances = openat(tracefs, "instances", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::retry_on_intr(|| flock(&instances, operation))?;
@@ -83,7 +87,8 @@ fn lock_instances(tracefs: &OwnedFd, operation: FlockOperation) -> io::Result<Ow
 }
 
 impl BlockTrace {
-    /// Starts recording all requests of a device except reads, into a ring buffer of `buffer_kib` per CPU.
+    /// Starts tracing all I/O requests of a block device except reads, into a ring buffer of `buffer_kib` per
+    /// CPU.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> io::Result<Self> {
         remove_stale_traces()?;
         let tracefs = detached("tracefs", None, &[])?;
@@ -104,8 +109,9 @@ impl BlockTrace {
         Ok(Self { pipe, unparsed: Vec::new(), _free_buffer: free_buffer, instance })
     }
 
-    /// Calls `each` for every request recorded since the last call. Other lines, such as overrun notices, are
-    /// skipped: the device's counters reveal every loss, reported or not.
+    /// Calls `each` for every block I/O request traced since the last call. Other trace lines, such as buffer
+    /// overrun notices, are skipped, because comparing with the device's I/O counters reveals every loss
+    /// anyway.
     pub(crate) fn drain(&mut self, each: impl FnMut(BlockRequest)) -> io::Result<()> {
         match self.pipe.read_to_end(&mut self.unparsed) {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
@@ -117,7 +123,7 @@ impl BlockTrace {
         Ok(())
     }
 
-    /// Turns recording off or on. The kernel doesn't report events missed while it is off.
+    /// Turns ftrace recording off or on. The kernel doesn't report events missed while it is off.
     #[cfg(test)]
     pub(crate) fn set_recording(&self, is_on: bool) {
         self.instance.set("tracing_on", if is_on { "1" } else { "0" }).unwrap();
@@ -125,8 +131,8 @@ impl BlockTrace {
 }
 
 impl Instance {
-    /// Creates an instance under the first free name. Process ids aren't unique enough: agents in different
-    /// pid namespaces share one tracefs.
+    /// Creates an ftrace instance under the first free numbered name. Naming it after the PID wouldn't be
+    /// unique: agents in different PID namespaces share one tracefs.
     fn create(tracefs: OwnedFd) -> io::Result<Self> {
         let mut number = 0_u32;
         loop {
@@ -165,7 +171,8 @@ impl Drop for Instance {
     }
 }
 
-/// Parses `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no sectors, and yields nothing.
+/// Parses an ftrace line such as `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no sectors,
+/// and yields `None`.
 fn parse(line: &str) -> Option<BlockRequest> {
     let (head, tail) = line.split_once(" () ")?;
     let (first, rest) = tail.split_once(" + ")?;

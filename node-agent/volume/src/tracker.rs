@@ -1,4 +1,5 @@
-//! Tracks which blocks of a device are written, and audits that against the device's counters.
+//! Tracks which blocks of a block device are written, using ftrace, and audits that against the device's I/O
+//! counters to detect missed writes.
 //!
 //! ```text
 //! request completes -> trace record -> device counter -> the writer is woken        (the kernel's order)
@@ -29,43 +30,46 @@ use crate::trace::{BlockTrace, SECTOR_BYTES};
 /// Size of the per-CPU trace ring buffer, which holds about 9,000 records.
 pub(crate) const TRACE_BUFFER_KIB: u32 = 512;
 
-/// How often the trace is drained in the background, because a round may take minutes.
+/// How often the ftrace buffer of block writes is read in the background. It could otherwise overflow,
+/// because a pre-copy round may take minutes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of audit attempts, and the delay between them. A trace record is briefly invisible if an interrupt
-/// wrote it while another record was being written.
+/// Number of attempts to match the traced block writes with the device's I/O counters, and the delay between
+/// them. Retries are needed because an ftrace record is briefly invisible if an interrupt wrote it while
+/// another record was being written.
 const AUDIT_ATTEMPTS: usize = 3;
 const AUDIT_PAUSE: Duration = Duration::from_millis(1);
 
-/// Maximum number of attempts to sample the counters while no request completes. Each takes a few
-/// microseconds.
+/// Maximum number of attempts to read a block device's I/O counters at a moment when no request completes, to
+/// get an exact baseline. Each takes a few microseconds.
 const BASELINE_ATTEMPTS: usize = 1000;
 
 /// An error while tracking the writes to a block device.
 #[derive(Debug, Error)]
 pub enum TrackError {
-    /// The trace instance can't be created or read.
+    /// The ftrace instance that records block writes can't be created or read.
     #[error(
         "failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING)"
     )]
     Trace(#[source] io::Error),
-    /// The device's statistics can't be read.
+    /// The block device's I/O counters can't be read.
     #[error("failed to read the I/O counters of the volume's loop device")]
     Counters(#[source] io::Error),
     #[error("failed to spawn the volume write tracker thread")]
     Thread(#[source] io::Error),
 }
 
-/// A failed audit: the trace and the device disagree on how much was written since the last failed audit, or since the start.
+/// Evidence that block writes may have been missed: ftrace and the device's I/O counters disagree on how much
+/// was written since tracking started, or since the last such mismatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingGap {
-    /// Sectors reported by the trace.
+    /// Sectors written and discarded according to ftrace.
     pub tracked: Sectors,
-    /// Sectors counted by the device.
+    /// Sectors written and discarded according to the block device's I/O counters.
     pub counted: Sectors,
 }
 
-/// Whether the file system on the device can be written to.
+/// Whether the file system on a tracked block device is writable or frozen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Activity {
     Live,
@@ -76,9 +80,10 @@ pub(crate) enum Activity {
 #[derive(Debug)]
 pub(crate) struct TrackedChanges {
     pub(crate) blocks: BlockSet,
-    /// Set if the audit failed, in which case any other block may have changed too.
+    /// Set if the traced writes don't match the device's I/O counters, in which case any other block may have
+    /// changed too.
     pub(crate) gap: Option<TrackingGap>,
-    /// The device's counters. `blocks` covers at least the requests that they include.
+    /// The block device's I/O counters at that time. `blocks` covers at least the requests that they include.
     pub(crate) counters: Sectors,
 }
 
@@ -96,7 +101,8 @@ struct State {
     tracked: Sectors,
 }
 
-/// The sectors since the baseline: as counted before a drain, as tracked by it, and as counted after it.
+/// The sectors written and discarded since the baseline, from three readings in this order: the block
+/// device's I/O counters, the ftrace records, and the counters again.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     before: Sectors,
@@ -105,7 +111,7 @@ struct Sample {
 }
 
 impl WriteTracker {
-    /// Starts tracking a device. Every write after this call is reported.
+    /// Starts tracking the writes to a block device. Every write after this call is reported.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> Result<Self, TrackError> {
         let counters = DeviceCounters::open(device).map_err(TrackError::Counters)?;
         let trace = BlockTrace::start(device, buffer_kib).map_err(TrackError::Trace)?;
@@ -118,7 +124,8 @@ impl WriteTracker {
         Ok(Self(state))
     }
 
-    /// Returns the blocks that changed since the last call, audited against the device's counters.
+    /// Returns the blocks that changed since the last call, and checks against the device's I/O counters that
+    /// no write was missed.
     pub(crate) fn take(&self, activity: Activity) -> Result<TrackedChanges, TrackError> {
         let mut state = lock(&self.0);
         let (sample, baseline) = (state.audit(activity)?, state.baseline);
@@ -133,14 +140,14 @@ impl WriteTracker {
         })
     }
 
-    /// Reads the device's counters.
+    /// Reads the tracked block device's I/O counters.
     pub(crate) fn counters(&self) -> Result<CounterReading, TrackError> {
         lock(&self.0).counters.read().map_err(TrackError::Counters)
     }
 }
 
-/// Drains the trace on a background thread. The thread outlives the [`WriteTracker`], so that a frozen task never
-/// waits for the trace to be torn down.
+/// Keeps reading block write events from ftrace on a background thread. The thread outlives the
+/// [`WriteTracker`], so that a frozen task never waits for the slow teardown of the ftrace instance.
 fn keep_draining(state: &Arc<Mutex<State>>) {
     while Arc::strong_count(state) > 1 {
         // The next `take` reports a persistent error, and its audit detects any lost records.
@@ -172,7 +179,8 @@ impl State {
         Ok(Sample { before, tracked: self.tracked, after })
     }
 
-    /// Returns the first sample without a gap, or else the last one.
+    /// Compares the traced writes with the block device's I/O counters, retrying a few times. Returns the
+    /// first sample in which they agree, or else the last one.
     fn audit(&mut self, activity: Activity) -> Result<Sample, TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..AUDIT_ATTEMPTS {
@@ -185,8 +193,9 @@ impl State {
         Ok(sample)
     }
 
-    /// Resets the audit baseline at a moment when no request completes. If there is no such moment, the
-    /// baseline is too low, which fails a later audit needlessly but can't hide a loss.
+    /// Restarts the comparison of traced writes with the device's I/O counters from the current counter
+    /// values, at a moment when no request completes. If there is no such moment, this baseline is too low,
+    /// which causes a needless mismatch later but can't hide a missed write.
     fn reset_baseline(&mut self) -> Result<(), TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..BASELINE_ATTEMPTS {
@@ -224,13 +233,13 @@ impl fmt::Display for TrackingGap {
 
 #[cfg(test)]
 impl WriteTracker {
-    /// Runs `action` while the trace isn't drained, so that a small buffer overruns.
+    /// Runs `action` while the ftrace buffer isn't being read, so that a small buffer overruns.
     pub(crate) fn without_draining(&self, action: impl FnOnce()) {
         let _state = lock(&self.0);
         action();
     }
 
-    /// Runs `action` with recording turned off, so that its writes are silently missed.
+    /// Runs `action` with ftrace recording turned off, so that its block writes are silently missed.
     pub(crate) fn without_recording(&self, action: impl FnOnce()) {
         lock(&self.0).trace.set_recording(false);
         action();

@@ -8,8 +8,8 @@ use std::net::Ipv4Addr;
 /// Size of each container's UID range.
 pub const ID_RANGE: u32 = 1 << 16;
 
-/// The cluster's address range: an IPv4 network of 16 to 65,536 addresses. The upper bound exists because a
-/// host index also selects a UID range.
+/// The cluster's address range: an IPv4 network of 16 to 65,536 addresses. The upper bound exists because
+/// each address also gets its own range of 65,536 host UIDs, and UIDs have 32 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ipnet::Ipv4Net", into = "ipnet::Ipv4Net")]
 pub struct ClusterCidr(ipnet::Ipv4Net);
@@ -72,13 +72,14 @@ impl ClusterCidr {
         (1 << (32 - u32::from(self.0.prefix_len()))) - 2
     }
 
-    /// The address with a host index of 1 to [`ClusterCidr::hosts`].
+    /// The address at offset `index` in the cluster CIDR, if `index` is from 1 to [`ClusterCidr::hosts`].
     pub fn host(self, index: u32) -> Option<Ipv4Addr> {
         let valid = (1..=self.hosts()).contains(&index);
         valid.then(|| Ipv4Addr::from(u32::from(self.0.network()) + index))
     }
 
-    /// The host index of an address in the range.
+    /// The offset of `ip` from the start of the cluster CIDR, or `None` if it is not one of its host
+    /// addresses.
     pub fn index(self, ip: Ipv4Addr) -> Option<u32> {
         let index = u32::from(ip).checked_sub(u32::from(self.0.network()))?;
         (1..=self.hosts()).contains(&index).then_some(index)

@@ -16,21 +16,22 @@ use std::sync::Arc;
 /// The complete desired state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// Increases with every change that affects the node.
+    /// The assignment's version. Increases with every change that affects the node.
     pub generation: u64,
-    /// The log position that the assignment was computed from. `None` on a node that has never joined a
+    /// The Raft log position that the assignment was computed from. `None` on a node that has never joined a
     /// cluster.
     pub position: Option<LogPosition>,
     /// The tasks that the node owns. Nothing else gives a node the right to run a task.
     pub tasks: BTreeMap<TaskId, TaskAssignment>,
-    /// The node's part in unfinished migrations.
+    /// The unfinished migrations in which this node is the source or the target.
     pub migrations: BTreeMap<MigrationId, MigrationAssignment>,
-    /// Maps a task's IP to the underlay IP of its node, for tasks that migrate to or from this node and are
-    /// owned by another. Other tasks are looked up on demand.
+    /// Maps a task's IP to the underlay IP of the node that runs it. Lists only tasks that are migrating to
+    /// or from this node and currently belong to another; all other tasks are looked up on demand.
     pub routes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// The witness nodes, which this node queries when there is no leader.
+    /// The witness nodes. While there is no leader, this node queries them before it renews the leases that
+    /// let its tasks keep running.
     pub peers: BTreeMap<NodeName, PeerNode>,
-    /// Images that the node must store or delete, by reference.
+    /// Container images that the node must store or delete, by reference.
     pub images: BTreeMap<String, ImageAssignment>,
     /// Checkpoints that the node must take or store.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
@@ -38,35 +39,39 @@ pub struct Assignment {
     pub volumes: BTreeMap<VolumeDir, VolumeAction>,
 }
 
-/// The right to run one task at one epoch.
+/// A task that a node must run, and its right to do so at one fencing epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskAssignment {
     pub task: TaskId,
-    /// The fencing epoch.
+    /// The task's fencing epoch (fencing token), which changes whenever a node is given the right to run the
+    /// task.
     pub epoch: Epoch,
-    /// The template's revision.
+    /// The workload revision that the task's template belongs to.
     pub revision: u64,
     pub template: Arc<Template>,
     pub ip: Ipv4Addr,
     pub desired: DesiredState,
     /// The main container's image, if the cluster knows it.
     pub image: Option<ImageAssignment>,
-    /// Images of all containers except the main one, by container name.
+    /// Container images of all containers except the main one, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secondary_images: BTreeMap<String, ImageAssignment>,
-    /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease.
+    /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease: it
+    /// is frozen if its node can't renew the lease, so that two copies never run at once.
     pub on_node_loss: NodeLossPolicy,
     /// Restart count so far, so that the restart back-off survives a migration.
     pub restarts: u32,
-    /// The checkpoint to restore the container from instead of starting the image. Cleared once the task has
-    /// run.
+    /// The checkpoint to restore the container from, instead of starting it from its container image. Cleared
+    /// once the task has run.
     pub restore: Option<CheckpointName>,
-    /// All volumes of the task's slot. Those that the template does not mount also migrate with the task.
+    /// All volumes of the task's slot (like a StatefulSet ordinal). Those that the task's template does not
+    /// mount also migrate with the task.
     pub volumes: Vec<VolumeAssignment>,
-    /// Whether the task has terminated permanently. It is never restarted at this epoch, whatever remains of
-    /// it on the node.
+    /// Whether the task has terminated permanently. It is never restarted at this fencing epoch, whatever
+    /// remains of it on the node.
     pub finished: bool,
-    /// Whether a user has paused the task. Applies only to the container run that `restarts` identifies.
+    /// Whether a user has paused the task. The pause doesn't survive a container restart: it applies only at
+    /// the restart count in `restarts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     pub network: NetworkPolicy,
@@ -75,7 +80,7 @@ pub struct TaskAssignment {
 /// A volume that belongs to a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeAssignment {
-    /// The volume's name in the template.
+    /// The volume's name in the task's template.
     pub name: String,
     /// The volume's directory on the node.
     pub dir: VolumeDir,
@@ -93,20 +98,22 @@ pub enum VolumeAction {
     Discard,
     /// Send the volume's changes to the node that stores its replica.
     Send {
-        /// The replica's node.
+        /// The node that stores the volume's replica.
         node: NodeName,
-        /// Peer address of the replica's node.
+        /// Agent address of the node that stores the volume's replica.
         to: SocketAddr,
-        /// The replica's directory on its node.
+        /// The volume replica's directory on the node that stores it.
         replica_dir: VolumeDir,
-        /// Interval between snapshots, in milliseconds.
+        /// Interval between the volume snapshots sent to the replica, in milliseconds.
         interval_ms: u64,
-        /// The consistency group. Volumes of one group are sent as one snapshot.
+        /// Identifies the consistency group: all volumes of a task, which are sent together as one volume
+        /// snapshot.
         group: VolumeDir,
-        /// The volume's generation; see [`crate::volume::Volume`].
+        /// The volume's generation, a counter that is incremented before a task can write to an idle volume
+        /// again; see [`crate::volume::Volume`].
         generation: u64,
-        /// Whether no task can write to the volume until `generation` is incremented. One more snapshot is
-        /// then enough.
+        /// Whether the volume is idle: no task can write to it until the leader increments `generation`. One
+        /// more snapshot then brings its replica up to date.
         idle: bool,
     },
     /// Store a replica of the volume, and accept its changes.
@@ -118,10 +125,11 @@ pub enum VolumeAction {
     },
 }
 
-/// What a node reports about the replica of one volume. The reports for a consistency group are sent together.
+/// What a node reports about the replica of one volume. The reports for all volumes of a task are sent
+/// together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
-    /// The replica's directory.
+    /// The volume replica's directory.
     pub dir: VolumeDir,
     pub outcome: ReplicationOutcome,
 }
@@ -129,35 +137,36 @@ pub struct ReplicaReport {
 /// The result of an attempt to update a volume replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationOutcome {
-    /// The replica's node has committed a snapshot.
+    /// The node that stores the volume replica has committed a new snapshot of the volume.
     Stored {
-        /// When the snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeReplica`].
+        /// When the volume snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeReplica`].
         at_ms: u64,
-        /// The volume's generation, if the volume was idle when the snapshot started.
+        /// Set if no task could write to the volume when the snapshot started: its generation at that time, a
+        /// counter that is incremented before a task can write to it again.
         idle_generation: Option<u64>,
     },
-    /// The volume's node failed to send a snapshot.
+    /// The volume's node failed to send a snapshot to the volume's replica.
     Failed { reason: String },
 }
 
-/// The source's or the target's part in a migration.
+/// What a node must do in a migration, as its source or its target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationAssignment {
     pub migration: MigrationId,
-    /// Whether this node is the source or the target.
+    /// Whether this node is the migration's source or target.
     pub side: Side,
     /// The migration's phase, as recorded in the Raft log.
     pub phase: MigrationPhase,
-    /// The task as it will run on the target, at the source's epoch plus one.
+    /// The task as it will run on the migration's target. Its fencing epoch is one higher than on the source.
     pub task: TaskAssignment,
     /// The node on the other side of the migration.
     pub peer: NodeName,
     /// Address of the agent on the other side of the migration.
     pub peer_address: SocketAddr,
     pub params: MigrationParams,
-    /// When the source may freeze the task.
+    /// When the migration's source node may freeze the task.
     pub freeze: FreezeTrigger,
-    /// Whether the other side's node has been declared lost.
+    /// Whether the other node in the migration has been declared lost.
     pub peer_lost: bool,
     /// When the leader aborts or forces the migration, in Unix milliseconds on the leader's clock.
     pub deadline_ms: Option<u64>,
@@ -174,16 +183,16 @@ pub struct PeerNode {
     pub overlay_ip: Ipv4Addr,
 }
 
-/// An image, and the nodes that it can be fetched from.
+/// A container image, and the nodes that it can be fetched from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageAssignment {
-    /// The image's name in the cluster.
+    /// The container image's name in the cluster.
     pub reference: String,
-    /// `sha256:<hex>` of the image's manifest.
+    /// `sha256:<hex>` of the container image's manifest.
     pub digest: String,
-    /// Peer addresses of the nodes that have the image.
+    /// Agent addresses of the nodes that have the container image.
     pub holders: Vec<SocketAddr>,
-    /// The image is no longer needed, so the node deletes it.
+    /// The container image is no longer needed, so the node deletes it.
     pub unused: bool,
 }
 
@@ -193,7 +202,7 @@ pub struct CheckpointAssignment {
     pub checkpoint: CheckpointName,
     pub subject: CheckpointSubject,
     pub action: CheckpointAction,
-    /// Peer addresses of the nodes that have the checkpoint file.
+    /// Agent addresses of the nodes that have the checkpoint file.
     pub holders: Vec<SocketAddr>,
     /// The nodes that are allowed to fetch the checkpoint file.
     pub readers: BTreeSet<NodeName>,
@@ -204,7 +213,7 @@ pub struct CheckpointAssignment {
 pub enum CheckpointAction {
     /// Take the checkpoint of a task that runs on this node.
     Take {
-        /// The task's epoch.
+        /// The fencing epoch of the task to checkpoint.
         epoch: Epoch,
         /// Whether the task keeps running after the checkpoint. If false, it stays frozen.
         leave_running: bool,
@@ -217,14 +226,15 @@ pub enum CheckpointAction {
     Keep { file: CheckpointFile },
 }
 
-/// The changes from one assignment to the next. In each map, a `None` value means that the entry was removed.
+/// The changes from one assignment (a node's desired state) to the next. In each map, a `None` value means
+/// that the entry was removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentDiff {
-    /// The generation that the diff applies to.
+    /// The generation (version) of the node's assignment that the diff applies to.
     pub base: u64,
-    /// The generation of the resulting assignment.
+    /// The generation (version) of the node's assignment after the diff is applied.
     pub generation: u64,
-    /// The log position of the resulting assignment.
+    /// The Raft log position of the node's assignment after the diff is applied.
     pub position: Option<LogPosition>,
     pub tasks: BTreeMap<TaskId, Option<TaskAssignment>>,
     pub migrations: BTreeMap<MigrationId, Option<MigrationAssignment>>,
@@ -235,13 +245,14 @@ pub struct AssignmentDiff {
     pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
 }
 
-/// An assignment diff is based on a different generation than the current assignment.
+/// A diff to a node's assignment (desired state) is based on a different generation (version) than the one
+/// that the node has.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assignment diff is based on generation {base}, but the current generation is {generation}")]
 pub struct GenerationMismatch {
-    /// The generation that the diff applies to.
+    /// The generation (version) of the node's assignment that the diff applies to.
     pub base: u64,
-    /// The generation of the current assignment.
+    /// The generation (version) of the assignment that the node currently has.
     pub generation: u64,
 }
 
@@ -313,7 +324,8 @@ fn apply_map<K: Ord, V>(map: &mut BTreeMap<K, V>, diff: BTreeMap<K, Option<V>>) 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskReport {
     pub task: TaskId,
-    /// The epoch that the report applies to. Reports for any but the task's current epoch are ignored.
+    /// The task's fencing epoch that this report applies to. Reports for any but the current epoch are
+    /// ignored.
     pub epoch: Epoch,
     pub phase: TaskPhase,
     /// Human-readable reason why the task is not running or not ready.
@@ -361,27 +373,27 @@ impl TaskReport {
     }
 }
 
-/// The source's or the target's report on its progress in a migration.
+/// A report from a migration's source or target node on its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {
     pub migration: MigrationId,
-    /// The side that sent the report.
+    /// Whether the migration's source or its target sent this report.
     pub side: Side,
     pub milestone: Milestone,
-    /// The statistics that the reporting side has collected so far.
+    /// The migration statistics that the reporting node has collected so far.
     pub stats: MigrationStats,
 }
 
-/// A node's report that it has stored or removed an image.
+/// A node's report that it has stored or removed a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageReport {
-    /// The name by which workloads refer to the image.
+    /// The name by which workloads refer to the container image.
     pub reference: String,
-    /// `sha256:<hex>` of the image's manifest.
+    /// `sha256:<hex>` of the container image's manifest.
     pub digest: String,
-    /// Total size of the image's blobs.
+    /// Total size of the container image's blobs.
     pub size_bytes: u64,
-    /// Whether the node no longer has the image.
+    /// Whether the node no longer has the container image.
     pub removed: bool,
 }
 
@@ -395,17 +407,17 @@ pub struct CheckpointReport {
 /// A change in a checkpoint's state on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckpointEvent {
-    /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop stays frozen
-    /// until the log records this.
+    /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop afterwards stays
+    /// frozen until the Raft log records this event.
     Taken { file: CheckpointFile, stats: CheckpointStats },
     /// Taking the checkpoint failed. The task keeps running.
     Failed {
-        /// The error message.
+        /// Why taking the checkpoint failed.
         failure: String,
     },
     /// The checkpoint file with this digest is on this node's disk.
     Held {
-        /// The file's digest, as in [`CheckpointFile`].
+        /// The checkpoint file's digest, `sha256:<hex>`.
         digest: String,
     },
     /// The checkpoint file is no longer on this node.

@@ -1,4 +1,5 @@
-//! The load balancer's settings, and the migration history that it keeps for each task.
+//! Settings of the balancer, which live-migrates tasks to even out the nodes' load, and the migration history
+//! that it keeps for each task.
 
 use chrono::{TimeZone, Timelike, Utc};
 use chrono_tz::Tz;
@@ -7,7 +8,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-/// Cluster-wide load balancer settings, stored in the Raft log.
+/// Cluster-wide settings of the balancer, which live-migrates tasks to even out the nodes' load. Stored in
+/// the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalancerSettings {
     pub mode: BalancerMode,
@@ -20,9 +22,9 @@ pub struct BalancerSettings {
 }
 
 impl BalancerSettings {
-    /// The valid values of `eagerness`.
+    /// The valid values of `eagerness`, which sets how aggressively the balancer migrates tasks.
     pub const EAGERNESS: RangeInclusive<u32> = 1..=5;
-    /// The default `eagerness`.
+    /// The default for how aggressively the balancer migrates tasks.
     pub const DEFAULT_EAGERNESS: u32 = 3;
 }
 
@@ -37,7 +39,7 @@ impl Default for BalancerSettings {
 pub enum BalancerMode {
     /// Migrate tasks to relieve contention and to satisfy placement rules.
     Auto,
-    /// Only suggest migrations, in events.
+    /// Only suggest migrations, by emitting cluster events.
     Suggest,
     /// Neither start nor suggest migrations.
     Off,
@@ -58,17 +60,19 @@ impl fmt::Display for BalancerMode {
     }
 }
 
-/// A daily period, written `09:00-17:00` or `22:00-06:00 Europe/Berlin`.
+/// A daily period in which the balancer starts only urgent migrations, written `09:00-17:00` or
+/// `22:00-06:00 Europe/Berlin`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuietHours {
     from_minute: u32,
     to_minute: u32,
-    /// Stored by name, so that a scheduler with a different time zone database can still read the log.
+    /// The time zone. Stored by name, so that a scheduler with a different time zone database can still read
+    /// it from the Raft log.
     time_zone: String,
 }
 
 impl QuietHours {
-    /// Whether a time, in Unix milliseconds, is in the period.
+    /// Whether a time, in Unix milliseconds, falls within the daily quiet hours.
     pub fn contains(&self, unix_ms: u64) -> bool {
         let utc = i64::try_from(unix_ms).ok().and_then(|ms| Utc.timestamp_millis_opt(ms).single());
         let local = utc.unwrap_or_default().with_timezone(&self.time_zone.parse().unwrap_or(Tz::UTC));
@@ -108,7 +112,8 @@ impl fmt::Display for QuietHours {
 /// A summary of a task's past migrations, from which the balancer computes the cost of the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationHistory {
-    /// [`MigrationHistory::recent`] as of `at_ms`, in thousandths.
+    /// The task's decaying count of recent migrations ([`MigrationHistory::recent`]) as of `at_ms`, in
+    /// thousandths.
     recent_millis: u64,
     /// When the last migration was requested or aborted, in Unix milliseconds.
     at_ms: u64,
@@ -124,7 +129,8 @@ const FIRST_RETRY_MS: u64 = 120_000;
 /// Retry delay and attempt limit for a migration that would save a task from preemption.
 const URGENT_RETRY_MS: u64 = 20_000;
 const URGENT_ATTEMPTS: u32 = 3;
-/// Cap on a reported freeze time. Without it, one bogus report would pin the task to its node forever.
+/// Cap on the freeze time recorded for a task's migration. Without it, one bogus report would make the task
+/// look too costly for the balancer to ever migrate again.
 const FREEZE_MAX_MS: u64 = 30_000;
 
 impl MigrationHistory {
@@ -148,7 +154,7 @@ impl MigrationHistory {
         self.at_ms.saturating_add(pause_ms).saturating_sub(now_ms)
     }
 
-    /// The earliest time, in Unix milliseconds, to try a migration whose only alternative is preemption.
+    /// The earliest time, in Unix milliseconds, to try migrating a task that would otherwise be preempted.
     /// `None` if too many attempts have failed.
     pub fn urgent_retry_ms(&self) -> Option<u64> {
         let at_ms = if self.failures == 0 { 0 } else { self.at_ms.saturating_add(URGENT_RETRY_MS) };

@@ -6,17 +6,18 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// The network view of all workloads and nodes.
+/// The service catalog: the addresses, ports and readiness of all workloads' tasks, and the addresses of all
+/// nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
     pub services: BTreeMap<WorkloadName, Service>,
     /// Nodes by underlay IP.
     pub nodes: BTreeMap<Ipv4Addr, CatalogNode>,
-    /// Index of the last log entry that the catalog reflects.
+    /// Index of the last Raft log entry that the service catalog reflects.
     pub index: u64,
 }
 
-/// The network view of a node.
+/// What other nodes need to send traffic to a node: its overlay IP, WireGuard key and MTU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogNode {
     /// The node's overlay IP, in the cluster CIDR.
@@ -27,12 +28,12 @@ pub struct CatalogNode {
     pub mtu: u32,
 }
 
-/// The network view of a workload.
+/// What nodes need to route traffic to a workload: its service IP, ports and tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     /// The service IP, which load-balances over the ready tasks.
     pub address: Option<Ipv4Addr>,
-    /// The workload's tasks, by slot.
+    /// The workload's tasks, by slot (like a StatefulSet ordinal).
     pub tasks: BTreeMap<u32, ServiceTask>,
     /// The ports that the workload's containers listen on.
     pub ports: Vec<Port>,
@@ -59,19 +60,19 @@ impl Service {
     }
 }
 
-/// An update to the catalog.
+/// An update to a node's copy of the service catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CatalogChange {
-    /// Whether this is the full catalog, which replaces all previous state.
+    /// Whether this is the full service catalog, which replaces all previous state, instead of a diff.
     pub is_full: bool,
     /// Services that were added or changed. A `None` value means that the service was removed.
     pub services: BTreeMap<WorkloadName, Option<Service>>,
-    /// All nodes. Set only if a node was added or has changed.
+    /// The addresses of all nodes, by underlay IP. Set only if a node was added or has changed.
     pub nodes: Option<BTreeMap<Ipv4Addr, CatalogNode>>,
 }
 
 impl Catalog {
-    /// Applies a catalog update that reflects the log up to `index`.
+    /// Applies an update to the service catalog that reflects the Raft log up to `index`.
     pub fn apply(&mut self, change: CatalogChange, index: u64) {
         self.index = index;
         if change.is_full {

@@ -24,7 +24,7 @@ pub const CHAIN_MAX: usize = 64;
 /// A task's state at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// Unique in the cluster.
+    /// The checkpoint's name, unique in the cluster.
     pub name: CheckpointName,
     /// Describes the checkpointed task. Also stored in the file, so that the file can be restored without
     /// this cluster.
@@ -36,7 +36,7 @@ pub struct Checkpoint {
     pub reason: CheckpointOrigin,
     /// The node that takes the checkpoint, or that first stored it.
     pub node: NodeName,
-    /// The task's epoch on `node`.
+    /// The task's fencing epoch on the node that takes the checkpoint.
     pub epoch: Epoch,
     /// Whether the task keeps running after the checkpoint. If false, it stays stopped until it is restored.
     pub leave_running: bool,
@@ -49,8 +49,8 @@ pub struct Checkpoint {
     /// The checkpoint file, once it is complete.
     pub file: Option<CheckpointFile>,
     pub stats: CheckpointStats,
-    /// The capabilities that a node needs to restore the checkpoint. `None` means those of the node that took
-    /// it.
+    /// The capabilities (such as CPU features) that a node needs to restore the checkpoint. `None` means
+    /// those of the node that took it.
     pub needs: Option<Box<Capabilities>>,
     /// The nodes that store the checkpoint file.
     pub holders: BTreeSet<NodeName>,
@@ -66,12 +66,12 @@ pub struct CheckpointSubject {
     pub labels: Labels,
     /// The workload's spec, with the template that the task was running.
     pub spec: WorkloadSpec,
-    /// The template's revision.
+    /// The workload revision that the checkpointed task was running.
     pub revision: u64,
     pub ip: Ipv4Addr,
-    /// The image's digest, `sha256:<hex>`, if the cluster knew it.
+    /// The container image's digest, `sha256:<hex>`, if the cluster knew it.
     pub image_digest: Option<String>,
-    /// The base checkpoint, if this checkpoint is incremental.
+    /// The earlier checkpoint that this one builds on, if this one is incremental.
     pub base: Option<CheckpointName>,
 }
 
@@ -100,7 +100,7 @@ pub enum CheckpointOrigin {
 /// Metadata of a checkpoint file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointFile {
-    /// `sha256:<hex>` of the whole file.
+    /// `sha256:<hex>` of the whole checkpoint file.
     pub digest: String,
     pub size_bytes: u64,
     /// When the task was frozen for the checkpoint, in Unix milliseconds.
@@ -112,7 +112,8 @@ pub struct CheckpointFile {
 pub struct CheckpointStats {
     /// Size of the task's memory.
     pub memory_bytes: u64,
-    /// Size of memory and files before deduplication against the base and compression.
+    /// Size of the task's memory and files before compression, and before deduplication against the
+    /// checkpoint that this one builds on.
     pub content_bytes: u64,
     /// How long the task was frozen.
     pub freeze_us: u64,

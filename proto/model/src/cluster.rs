@@ -1,8 +1,8 @@
 //! The identity of a cluster, and positions in its Raft log.
 //!
-//! Every assignment carries the log position that it was computed from. An agent persists the latest one and
-//! presents it in every handshake, so that it never obeys another cluster, or a log that was restored from an
-//! old backup.
+//! Every assignment (a node's desired state) carries the log position that it was computed from. An agent
+//! persists the latest one and presents it in every handshake, so that it never obeys another cluster, or a
+//! log that was restored from an old backup.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -22,16 +22,18 @@ impl fmt::Display for ClusterId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
     pub cluster: ClusterId,
-    /// Starts at 1, and is incremented whenever an operator accepts a log that has lost entries.
+    /// The Raft log's generation. Starts at 1, and is incremented whenever an operator accepts a log that has
+    /// lost entries.
     pub generation: u64,
-    /// A random number that identifies the leader and term that wrote the entry. Term and index are not
-    /// enough, because a log that was restored from a backup reuses both for different entries.
+    /// A random number that identifies the leader and term that wrote the Raft log entry. Term and index are
+    /// not enough, because a log that was restored from a backup reuses both for different entries.
     pub leadership: u64,
     /// The entry's Raft index.
     pub index: u64,
 }
 
-/// Why an agent must not obey a scheduler.
+/// Why a node's agent must not obey a scheduler: the scheduler's Raft log is from another cluster, or older
+/// than what the node has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LogMismatch {
     /// The node and the scheduler belong to different clusters.
@@ -42,25 +44,25 @@ pub enum LogMismatch {
         /// The scheduler's cluster.
         scheduler: ClusterId,
     },
-    /// The scheduler has no log at all.
+    /// The scheduler has no Raft log at all, because its data directory is empty.
     #[error("the node belongs to cluster {node}, but the scheduler's data directory is empty")]
     EmptyScheduler {
         /// The node's cluster.
         node: ClusterId,
     },
-    /// The scheduler's log lacks an entry that the node has acted on.
+    /// The scheduler's Raft log lacks an entry that the node has acted on.
     #[error(
         "the node has seen entry {} of generation {}, which the scheduler's log lacks", .seen.index, .seen.generation
     )]
     Behind {
-        /// The latest log position that the node has seen.
+        /// The latest Raft log position that the node has seen.
         seen: LogPosition,
     },
 }
 
 impl LogPosition {
-    /// Checks that this position is in the same cluster as `seen`, and not before it. Only a scheduler can
-    /// check that its log really contains `seen`.
+    /// Checks that this Raft log position is in the same cluster as `seen`, and not before it. Only a
+    /// scheduler can check that its log really contains `seen`.
     ///
     /// # Errors
     /// Fails if an agent that has seen `seen` must not obey a scheduler at this position.
@@ -71,7 +73,7 @@ impl LogPosition {
         if self.rank() < seen.rank() { Err(LogMismatch::Behind { seen: *seen }) } else { Ok(()) }
     }
 
-    /// The latest of the given positions, which must all belong to one cluster.
+    /// The latest of the given Raft log positions, which must all belong to one cluster.
     pub fn latest(positions: impl IntoIterator<Item = Option<LogPosition>>) -> Option<LogPosition> {
         positions.into_iter().flatten().max_by_key(LogPosition::rank)
     }

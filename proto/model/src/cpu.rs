@@ -98,7 +98,7 @@ const INSTRUCTIONS: &[&str] = &[
     "sha512",
     "rao_int",
 ];
-/// Name prefixes of x86 flag families that user space can use.
+/// Name prefixes of families of x86 CPU flags whose instructions user space can use.
 const FAMILIES: &[&str] = &["avx", "amx"];
 
 impl CpuFeatures {

@@ -5,14 +5,14 @@ use crate::cluster::LogPosition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// A change to the set of addresses whose locations a node watches.
+/// A change to the set of IP addresses for which a node wants to be told the hosting node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EndpointSubscription {
-    /// Addresses whose location the scheduler must send now, and again whenever it changes.
+    /// IP addresses whose hosting node the scheduler must report now, and again whenever it changes.
     pub subscribe: BTreeSet<Ipv4Addr>,
-    /// Addresses that the node no longer needs updates for.
+    /// IP addresses whose hosting node the subscriber no longer needs updates for.
     pub unsubscribe: BTreeSet<Ipv4Addr>,
-    /// The latest log position that the node knows. A scheduler whose log lacks it must not respond.
+    /// The latest Raft log position that the node knows. A scheduler whose log lacks it must not respond.
     pub seen: Option<LogPosition>,
     /// Whether a scheduler without a leader may respond, although its state may be stale.
     pub allow_stale: bool,
@@ -20,12 +20,12 @@ pub struct EndpointSubscription {
     pub catalog: bool,
 }
 
-/// The current locations of subscribed addresses.
+/// Which node currently hosts each of the IP addresses that a node has subscribed to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EndpointUpdate {
-    /// Index of the last log entry that the update reflects.
+    /// Index of the last Raft log entry that this update reflects.
     pub index: u64,
-    /// The log position that the update was computed from.
+    /// The Raft log position that this update was computed from.
     pub position: Option<LogPosition>,
     /// Maps each address to the underlay IP of the node that hosts it, or to `None` if no node does.
     pub nodes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,

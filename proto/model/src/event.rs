@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A record of something that happened to an object in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Index of the log entry that caused the event.
+    /// Index of the Raft log entry that caused the event.
     pub index: u64,
     /// When the event occurred, in Unix milliseconds on the leader's clock.
     pub at_ms: u64,
@@ -43,8 +43,8 @@ pub fn shorten(text: &mut String, max_bytes: usize) {
 /// The severity of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventLevel {
-    /// Normal operation.
+    /// The event is part of normal operation.
     Info,
-    /// May need an operator's attention.
+    /// The event may need an operator's attention.
     Warning,
 }

@@ -82,7 +82,7 @@ pub enum ProbeCheck {
     /// A call to the standard gRPC health service (`grpc.health.v1`), which succeeds on `SERVING`.
     Grpc {
         port: u16,
-        /// The service to check. Empty means the whole server.
+        /// The service name to pass to the gRPC health check. Empty means the whole server.
         service: String,
     },
 }

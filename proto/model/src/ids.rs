@@ -25,7 +25,7 @@ pub enum IdError {
     /// The migration group id is not of the form `g-<number>`.
     #[error("invalid migration group id {text:?}: expected g-<number>, such as g-2")]
     Group { text: String },
-    /// The instance id is not of the form `<task>@<epoch>`.
+    /// The id of a task instance (a task as one node runs it) is not of the form `<task>@<epoch>`.
     #[error("invalid instance id {text:?}: expected <task>@<epoch>")]
     Instance { text: String },
     /// The volume name is not of the form `<task>/<name>`.
@@ -124,7 +124,7 @@ impl fmt::Display for CheckpointName {
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// The epoch after this one.
+    /// The fencing epoch after this one.
     #[must_use]
     pub fn next(self) -> Epoch {
         Epoch(self.0 + 1)
@@ -137,7 +137,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// A task's id, `<workload>-<slot>`. It is stable across migrations, restarts and revisions.
+/// A task's id, `<workload>-<slot>`, such as `redis-0`. It is stable across migrations, restarts and
+/// revisions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
@@ -201,12 +202,13 @@ number! {
     GroupId, "g-", Group
 }
 
-/// The id of a task instance, `<task>@<epoch>`: the task as one node runs it. Used in directory names.
+/// The id of a task instance, `<task>@<epoch>`: the task as one node runs it, at one fencing epoch. Used in
+/// directory names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InstanceId {
     pub task: TaskId,
-    /// The epoch at which the instance may run.
+    /// The fencing epoch at which the node was given the right to run the task.
     pub epoch: Epoch,
 }
 

@@ -1,4 +1,4 @@
-//! Images known to the cluster, and image references.
+//! Container images known to the cluster, and image references.
 //!
 //! A name such as `redis:7` resolves to its latest import. Anything created from an image is pinned to the
 //! digest that the name had at that time, as in `redis:7@sha256:…`. Once the name points to another image,
@@ -14,42 +14,42 @@ pub const DOCKER_HUB: &str = "docker.io";
 /// The pseudo registry name for settings that apply to all registries. It is not a valid registry host.
 pub const DEFAULT_REGISTRY: &str = "default";
 
-/// An image, and the nodes that store it.
+/// A container image, and the nodes that store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// The name and tag by which workloads refer to the image. Includes the digest if the image was
-    /// superseded.
+    /// The name and tag by which workloads refer to the container image. Includes the digest if the tag no
+    /// longer points to this image.
     pub reference: String,
-    /// `sha256:<hex>` of the image's manifest.
+    /// `sha256:<hex>` of the container image's manifest.
     pub digest: String,
-    /// Total size of the image's blobs.
+    /// Total size of the container image's blobs.
     pub size_bytes: u64,
-    /// The nodes that store the image.
+    /// The nodes that store the container image.
     pub holders: BTreeSet<NodeName>,
-    /// When the image was first imported, in Unix milliseconds.
+    /// When the container image was first imported, in Unix milliseconds.
     pub imported_ms: u64,
 }
 
 impl Image {
-    /// A reference with the image's digest, which stays valid if the tag is reassigned.
+    /// The container image's reference with its digest, which stays valid if the tag is reassigned.
     pub fn pinned(&self) -> String {
         pinned(&self.reference, &self.digest)
     }
 
-    /// Whether the image's tag now points to another image, or to none.
+    /// Whether the container image's tag now points to another image, or to none.
     pub fn is_superseded(&self) -> bool {
         self.reference.contains('@')
     }
 }
 
-/// When `apply` pulls a container's image from its registry.
+/// When applying a workload pulls a container's image from its registry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PullPolicy {
     /// Pull only if the cluster has no image of this name.
     #[default]
     IfNotPresent,
-    /// Pull on every `apply`.
+    /// Pull the container image every time the workload is applied.
     Always,
     /// Never pull. The cluster must already have the image.
     Never,

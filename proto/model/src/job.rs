@@ -18,7 +18,7 @@ pub struct JobPolicy {
     pub completions: u32,
     /// How many tasks run at a time.
     pub parallelism: u32,
-    /// Maximum duration of a run. A run that exceeds it fails.
+    /// Maximum duration of one run of the job. A run that exceeds it fails.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
     pub active_deadline: Option<Duration>,
     /// How long after it finishes the job is deleted. If unset, it stays until a user deletes it.
@@ -41,13 +41,14 @@ pub struct CronPolicy {
     /// The IANA time zone in which the schedule is interpreted.
     #[serde(default = "CronPolicy::default_time_zone")]
     pub time_zone: String,
-    /// What happens when a run is due while the previous one is still active.
+    /// What happens when a cron run is due while the previous one is still active.
     #[serde(default)]
     pub concurrency_policy: ConcurrencyPolicy,
-    /// How late a run may still start if there was no leader at its scheduled time.
+    /// How late a cron run may still start if it was missed because the cluster had no leader at its
+    /// scheduled time.
     #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
     pub starting_deadline: Duration,
-    /// While true, no new runs start.
+    /// While true, no new runs of the cron job start.
     #[serde(default)]
     pub suspended: bool,
 }
@@ -58,7 +59,7 @@ impl CronPolicy {
         "UTC".into()
     }
 
-    /// The default deadline for starting a missed run.
+    /// The default deadline for starting a missed cron run.
     pub fn default_starting_deadline() -> Duration {
         Duration::from_secs(3600)
     }
@@ -68,10 +69,10 @@ impl CronPolicy {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConcurrencyPolicy {
-    /// The new run is skipped.
+    /// The new cron run is skipped while the previous one is active.
     #[default]
     Forbid,
-    /// The previous run is stopped and replaced.
+    /// The previous cron run is stopped and replaced by the new one.
     Replace,
 }
 
@@ -79,12 +80,12 @@ pub enum ConcurrencyPolicy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct JobRun {
-    /// When the run started, in Unix milliseconds.
+    /// When the job's run started, in Unix milliseconds.
     pub started_ms: u64,
-    /// When the run finished, in Unix milliseconds. `None` while it is active.
+    /// When the job's run finished, in Unix milliseconds. `None` while it is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Why the run failed, if it did.
+    /// Why the job's run failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<TaskFailure>,
 }

@@ -27,7 +27,7 @@ pub struct Migration {
     pub task: TaskId,
     pub source: NodeName,
     pub target: NodeName,
-    /// The task's epoch on the source. Its epoch on the target is one higher.
+    /// The task's fencing epoch on the migration's source. Its epoch on the target is one higher.
     pub epoch: Epoch,
     pub params: MigrationParams,
     pub phase: MigrationPhase,
@@ -37,9 +37,9 @@ pub struct Migration {
     pub reason: String,
     /// Why the migration was aborted. Any lines after the first are the tail of a log.
     pub failure: Option<String>,
-    /// When each phase was entered, on the leader's clock.
+    /// When the migration entered each phase, on the leader's clock.
     pub history: Vec<PhaseTime>,
-    /// Statistics merged from the reports of both sides.
+    /// Statistics merged from the reports of the migration's source and target.
     pub stats: MigrationStats,
     /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the migration is
     /// queued.
@@ -68,12 +68,13 @@ impl Migration {
         working || self.is_postcopy_pending()
     }
 
-    /// Whether memory may be in transit to the target, so there is progress to report.
+    /// Whether the task's memory may be in transit to the migration's target, so there is progress to report.
     pub fn has_progress(&self) -> bool {
         self.phase.is_transfer() || self.is_postcopy_pending()
     }
 
-    /// Whether the target owns the task while some of its memory may still exist only on the source.
+    /// Whether post-copy may be unfinished: the migration's target owns the task while some of its memory may
+    /// still exist only on the source.
     pub fn is_postcopy_pending(&self) -> bool {
         self.params.is_postcopy() && self.phase.is_between_commit_and_filled()
     }
@@ -84,33 +85,35 @@ impl Migration {
 pub enum MigrationPhase {
     /// The migration is queued, and capacity is reserved on the target. The task is running.
     Requested,
-    /// The target is preparing to receive the task, which is still running.
+    /// The migration's target node is preparing to receive the task, which is still running.
     Reserved,
-    /// The target is ready to receive the task, which is still running.
+    /// The migration's target node is ready to receive the task, which is still running.
     Prepared,
-    /// The source is copying memory and files in rounds while the task runs.
+    /// The migration's source node is copying memory and files in rounds while the task runs.
     PreCopy,
-    /// The remaining data fits the downtime budget. The task is still running.
+    /// Pre-copy has converged: the data left to send fits the migration's downtime budget. The task is still
+    /// running.
     Converged,
-    /// The source has reported that the task is frozen.
+    /// The migration's source node has reported that the task is frozen.
     Frozen,
-    /// The task is restored on the target, where it stays frozen until the commit.
+    /// The task is restored on the target node, where it stays frozen until the migration is committed.
     Restored,
-    /// The target owns the task.
+    /// The migration is committed in the Raft log, so the target node owns the task.
     Committed,
-    /// The task is running on the target.
+    /// The task is running on the migration's target node.
     Resumed,
-    /// Post-copy only: the target has all memory, so the source's copy is no longer needed.
+    /// Post-copy only: the migration's target has all of the task's memory, so the source's copy is no longer
+    /// needed.
     Filled,
-    /// The source has removed everything that belonged to the task.
+    /// The migration's source node has removed everything that belonged to the task.
     Cleaned,
     /// The migration was aborted, and the source still owns the task.
     Aborted,
 }
 
 impl MigrationPhase {
-    /// Whether the transition to phase `to` is legal. Phases that the source reports may be skipped, because
-    /// reports can be lost. No phase is entered twice, and no transition goes backward.
+    /// Whether a migration may go from this phase to phase `to`. Phases that the source node reports may be
+    /// skipped, because reports can be lost. No phase is entered twice, and no transition goes backward.
     pub fn may_become(self, to: MigrationPhase) -> bool {
         use MigrationPhase::{
             Aborted, Cleaned, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved,
@@ -131,17 +134,17 @@ impl MigrationPhase {
         }
     }
 
-    /// Whether the phase is terminal.
+    /// Whether the migration has ended in this phase (`Cleaned` or `Aborted`).
     pub fn is_final(self) -> bool {
         matches!(self, MigrationPhase::Cleaned | MigrationPhase::Aborted)
     }
 
-    /// Whether the target owns the task, but may not have all of its memory yet.
+    /// Whether the migration's target owns the task, but may not have all of its memory yet.
     pub fn is_between_commit_and_filled(self) -> bool {
         matches!(self, MigrationPhase::Committed | MigrationPhase::Resumed)
     }
 
-    /// Whether the source may be sending data: from `Prepared` until the commit or abort.
+    /// Whether the migration's source may be sending data: from `Prepared` until the commit or abort.
     pub fn is_transfer(self) -> bool {
         MigrationPhase::Prepared <= self && self < MigrationPhase::Committed
     }
@@ -151,7 +154,7 @@ impl MigrationPhase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PhaseTime {
     pub phase: MigrationPhase,
-    /// Unix milliseconds.
+    /// When the migration entered the phase, in Unix milliseconds.
     pub at_ms: u64,
 }
 
@@ -167,26 +170,29 @@ pub enum Side {
 /// A point in a migration that the source's or the target's agent reports having reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Milestone {
-    /// Target: ready to receive the task.
+    /// The migration's target is ready to receive the task.
     Prepared,
-    /// Source: pre-copy rounds are in progress while the task runs.
+    /// The migration's source is running pre-copy rounds while the task runs.
     PreCopy,
-    /// Source: the remaining data fits the downtime budget, or there is nothing to pre-copy. Reported before
-    /// the freeze only if the source has to wait.
+    /// Pre-copy has converged: the data that the source node has left to send fits the downtime budget, or
+    /// there is nothing to pre-copy. Reported before the freeze only if the source has to wait before
+    /// freezing the task.
     Converged,
-    /// Source: the task is frozen and being dumped.
+    /// The migration's source has frozen the task and is dumping it.
     Frozen,
-    /// Target: the task is restored and still frozen. Requests the commit.
+    /// The migration's target has restored the task, which is still frozen. Asks the leader to commit the
+    /// migration.
     Restored,
-    /// Target: the task is running.
+    /// The task is running on the migration's target.
     Resumed,
-    /// Target: no more memory is needed from the source.
+    /// The migration's target needs no more memory from the source.
     Filled,
-    /// Either side: cleanup is complete, and the node has only what the log assigns to it.
+    /// The migration's source or target has finished cleaning up, and has only what the Raft log assigns to
+    /// it.
     Cleaned,
-    /// Either side: the migration cannot continue. Requests the abort.
+    /// The migration's source or target cannot continue. Asks the leader to abort the migration.
     Failed {
-        /// The error message. Any lines after the first are the log tail of the component that failed.
+        /// Why the migration failed. Any lines after the first are the log tail of the component that failed.
         failure: String,
     },
 }

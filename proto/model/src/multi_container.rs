@@ -17,7 +17,7 @@ impl Template {
         self.containers.iter().filter(|container| container.name != self.container().name)
     }
 
-    /// Whether another container waits for this one to become ready.
+    /// Whether another container of the task waits for the container `name` to become ready (`dependsOn`).
     pub fn is_dependency(&self, name: &str) -> bool {
         self.containers
             .iter()
@@ -32,7 +32,7 @@ impl Template {
         format!("spec.template.{}[{position}]", if is_init { "initContainers" } else { "containers" })
     }
 
-    /// The images of all containers.
+    /// The image references of all containers in the task template.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         self.containers.iter().map(|container| container.image.as_str())
     }

@@ -18,7 +18,8 @@ pub struct Node {
     pub info: NodeInfo,
     /// The node's own IP in the cluster CIDR.
     pub overlay_ip: Ipv4Addr,
-    /// Whether the node is ready or lost. Written by the leader.
+    /// Whether the node is ready or has been declared lost after missing heartbeats. Written by the Raft
+    /// leader.
     pub liveness: Liveness,
     /// When `liveness` last changed, in Unix milliseconds.
     pub since_ms: u64,
@@ -29,7 +30,8 @@ pub struct Node {
     /// When the drain started, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub draining_since_ms: u64,
-    /// Whether an operator has marked the node for deletion. It is removed once it is lost.
+    /// Whether an operator has marked the node for deletion. It is removed once its heartbeats have timed
+    /// out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
     /// When the node first joined, in Unix milliseconds.
@@ -42,11 +44,12 @@ pub struct Node {
     /// replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_pressure: bool,
-    /// The tasks that were still blocked when the current drain last ran out of tasks to migrate. Written by
-    /// the planner.
+    /// The tasks that could not be migrated off the node when the current drain last ran out of migratable
+    /// tasks. Written by the leader's planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_by_drain: Option<BTreeSet<TaskId>>,
-    /// Label changes made by users, which override the agent's labels. `info` holds the merged result.
+    /// Node label changes made by users, which override the labels that the agent reports. `info` holds the
+    /// merged result.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub label_overrides: LabelChanges,
     /// Only tasks that tolerate all of these taints run on the node. Written by users.
@@ -117,13 +120,14 @@ pub struct Capabilities {
     /// not reported.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mtu: u32,
-    /// The counted resources that the node offers, such as `gpu`.
+    /// The amounts of counted resources (like Kubernetes extended resources) that the node offers, such as
+    /// `gpu`.
     #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
     pub counted: CountedResources,
 }
 
-/// Whether the target's CRIU or kernel version is older than the source's. Only major and minor are compared,
-/// because they determine formats and features. An unknown version counts as the oldest.
+/// Whether the migration target's CRIU or kernel version is older than the source's. Only major and minor are
+/// compared, because they determine formats and features. An unknown version counts as the oldest.
 pub fn is_older(target: &str, source: &str) -> bool {
     release(target) < release(source)
 }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Amounts of resources that the scheduler only counts, such as `gpu`.
+/// Amounts of named resources, such as `gpu`, that the scheduler only counts, like Kubernetes extended
+/// resources.
 pub type CountedResources = BTreeMap<String, u64>;
 
 /// Node affinity, and affinity and anti-affinity to other workloads.
@@ -19,16 +20,17 @@ pub struct Affinity {
     /// Rules about the node's labels.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeAffinity>,
-    /// The node must run a task of each of these workloads. Workloads that run nowhere are ignored.
+    /// Workload affinity: the chosen node must run a task of each of these workloads. Workloads that run
+    /// nowhere are ignored.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub with: BTreeSet<WorkloadName>,
-    /// The node must run no task of these workloads. The rule is symmetric: their tasks also avoid this
-    /// workload's nodes.
+    /// Workload anti-affinity: the chosen node must run no task of these workloads. The rule is symmetric:
+    /// their tasks also avoid this workload's nodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub away_from: BTreeSet<WorkloadName>,
 }
 
-/// One rule about a node's labels. Exactly one field is set.
+/// One node affinity rule: a required or a preferred label selector. Exactly one field is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeAffinity {
@@ -41,7 +43,7 @@ pub struct NodeAffinity {
 }
 
 impl Affinity {
-    /// Whether there is a `with` or an `awayFrom` rule.
+    /// Whether there is an affinity (`with`) or anti-affinity (`awayFrom`) rule that refers to workloads.
     pub fn names_workloads(&self) -> bool {
         !self.with.is_empty() || !self.away_from.is_empty()
     }
@@ -63,7 +65,8 @@ impl Affinity {
 pub struct TopologySpread {
     /// The node label that defines the topology domains, such as `zone`.
     pub key: String,
-    /// Whether a task stays pending if placing it would make the skew greater than one.
+    /// Whether a task stays pending if placing it would make the task counts of the topology domains differ
+    /// by more than one.
     #[serde(default)]
     pub strict: bool,
 }
@@ -77,7 +80,7 @@ pub struct Autoscaling {
     pub max_replicas: u32,
     /// Target mean CPU usage per task.
     pub target_cpu: CpuMillis,
-    /// How long usage must stay low before replicas are removed.
+    /// How long CPU usage must stay low before the autoscaler removes replicas.
     #[serde(default = "Autoscaling::default_scale_down_delay", with = "duration")]
     pub scale_down_delay: Duration,
 }

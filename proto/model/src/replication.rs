@@ -1,4 +1,5 @@
-//! How a task's volumes are replicated. They are one consistency group, so they have one policy.
+//! How a task's volumes are replicated. They are snapshotted together (a consistency group), so they share
+//! one policy.
 
 use crate::spec::{Template, VolumeMount};
 use std::time::Duration;
@@ -6,10 +7,11 @@ use std::time::Duration;
 /// The strictest replication settings among a task's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicationPolicy {
-    /// Interval between snapshots.
+    /// Interval between the volume snapshots that are sent to the replica node.
     pub interval: Duration,
-    /// Maximum replication lag at which a failover is automatic. Defaults to three intervals plus one minute,
-    /// because the lag also includes the transfer and the time until a node is declared lost.
+    /// Maximum replication lag at which failover to a volume replica is automatic. Defaults to three
+    /// replication intervals plus one minute, because the lag also includes the transfer and the time until a
+    /// node is declared lost.
     pub max_lag: Duration,
 }
 
@@ -28,7 +30,7 @@ impl Default for ReplicationPolicy {
 }
 
 impl Template {
-    /// The policy for all volumes of a task, if at least one of them asks for a replica.
+    /// The replication policy for all volumes of a task. `None` if no volume asks for a replica.
     pub fn replication(&self) -> Option<ReplicationPolicy> {
         let replicated = || self.volumes().filter(|volume| volume.replicas > 1);
         let policy =

@@ -63,13 +63,14 @@ pub struct Secret {
     pub project: String,
     /// The secret's current values.
     pub values: SealedValues,
-    /// Previous versions that a revision or a checkpoint is still pinned to, newest first.
+    /// Previous versions of the secret's values that a workload revision or a checkpoint still refers to,
+    /// newest first.
     pub previous: Vec<SealedValues>,
 }
 
 impl Secret {
-    /// The version of the secret that `source` is pinned to. If no version matches the pin, returns the
-    /// newest one that has the source's key.
+    /// The version of the secret whose fingerprint is recorded in the reference `source` (its `pin`). If none
+    /// matches, returns the newest version that has the referenced key.
     pub fn version(&self, source: &SecretRef) -> Option<&SealedValues> {
         let versions = || std::iter::once(&self.values).chain(&self.previous);
         let usable = || versions().filter(|values| source.fingerprint(values).is_some());
@@ -77,15 +78,15 @@ impl Secret {
     }
 }
 
-/// What storing values does if the secret already exists.
+/// How a request to store secret values behaves if the secret already exists.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PutMode {
-    /// Replace all keys with the given ones.
+    /// Replace all of the secret's keys with the given ones.
     #[default]
     Replace,
-    /// Set the given keys and keep the others.
+    /// Set the given keys and keep the secret's other keys.
     Merge,
-    /// Reject the request.
+    /// Only create: reject the request if the secret already exists.
     Create,
 }
 
@@ -94,13 +95,14 @@ pub enum PutMode {
 pub struct SealedValue {
     /// The nonce, the encrypted bytes and the authentication tag, in base64.
     pub ciphertext: String,
-    /// A keyed hash of the value and of where it is stored.
+    /// A keyed hash of the secret value and of where it is stored. It distinguishes values without revealing
+    /// them.
     pub fingerprint: u64,
-    /// Whether the value can only be mounted as a file, not set as an environment variable; see
+    /// Whether the secret value can only be mounted as a file, not set as an environment variable; see
     /// [`fits_variable`].
     pub needs_file: bool,
-    /// When the key was set to this value, in Unix milliseconds. Used as the mounted file's timestamp on
-    /// every node.
+    /// When the secret's key was set to this value, in Unix milliseconds. Used as the mounted file's
+    /// timestamp on every node.
     pub changed_ms: u64,
 }
 
@@ -113,9 +115,10 @@ pub fn fits_variable(value: &[u8]) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecretRef {
     pub id: SecretId,
-    /// The key to use. `None` selects all keys of the secret.
+    /// The key to use within the secret. `None` selects all keys.
     pub key: Option<String>,
-    /// The fingerprint of the content that a revision is pinned to. `None` in a spec from a user.
+    /// The fingerprint (keyed hash) that pins a workload revision to one version of the secret. `None` in a
+    /// spec from a user.
     pub pin: Option<u64>,
 }
 
@@ -133,7 +136,7 @@ impl SecretRef {
         self.key.as_ref().map_or_else(|| name.clone(), |key| format!("{name}/{key}"))
     }
 
-    /// Selects the values of a secret that this source refers to.
+    /// Selects the secret values that this reference names: one key, or all keys.
     pub fn select<'v>(
         &self,
         values: &'v SealedValues,
@@ -141,7 +144,8 @@ impl SecretRef {
         values.iter().filter(|(key, _)| self.key.as_ref().is_none_or(|wanted| wanted == *key))
     }
 
-    /// The combined fingerprint of the values that this source refers to. `None` if its key is missing.
+    /// The combined fingerprint (keyed hash) of the secret values that this reference selects. `None` if its
+    /// key is missing.
     pub fn fingerprint(&self, values: &SealedValues) -> Option<u64> {
         self.select(values).map(|(_, value)| value.fingerprint).reduce(u64::wrapping_add)
     }
@@ -154,11 +158,11 @@ pub struct SecretFile {
     /// Path of the file or the directory in the container.
     pub path: String,
     pub source: SecretRef,
-    /// The permission bits of each file.
+    /// The permission bits of each mounted secret file.
     pub mode: u32,
-    /// The owner of each file, as a UID inside the container.
+    /// The owner of each mounted secret file, as a UID inside the container.
     pub uid: u32,
-    /// The group of each file, as a GID inside the container.
+    /// The group of each mounted secret file, as a GID inside the container.
     pub gid: u32,
     pub on_change: OnChange,
 }
@@ -172,9 +176,9 @@ impl SecretFile {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnChange {
-    /// The workload gets a new revision.
+    /// A changed value creates a new workload revision, which replaces the tasks.
     #[default]
     Restart,
-    /// The file is updated in place while the task runs.
+    /// The mounted secret file is updated in place while the task runs.
     Update,
 }

@@ -119,7 +119,7 @@ impl Requirement {
         key
     }
 
-    /// Whether the requirement is met when its label has `value`, or is absent if `None`.
+    /// Whether this selector requirement is met when its label has `value`, or is absent if `None`.
     fn admits(&self, value: Option<&String>) -> bool {
         match self {
             Requirement::In(_, values) => value.is_some_and(|value| values.contains(value)),

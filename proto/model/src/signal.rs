@@ -1,4 +1,4 @@
-//! Names of signals, as manifests and images write them.
+//! Parses Unix signal names as they appear in manifests and container images.
 
 /// The real-time signals as glibc and Docker number them.
 const RTMIN: i32 = 34;

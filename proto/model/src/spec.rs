@@ -24,8 +24,8 @@ pub use crate::selector::Labels;
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadSpec {
     pub kind: WorkloadKind,
-    /// The desired number of tasks. For a job this equals its completions; a daemon instead has one task on
-    /// each eligible node.
+    /// The desired number of tasks. For a job this equals its required number of completions; a daemon
+    /// instead has one task on each eligible node.
     pub replicas: u32,
     /// What each task runs.
     pub template: Template,
@@ -61,7 +61,8 @@ pub struct WorkloadSpec {
     /// How a client's connections are distributed over the tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub session_affinity: SessionAffinity,
-    /// Whether connections go to running tasks while no task is ready. Otherwise they are refused.
+    /// Whether connections to the workload go to running but unready tasks while no task is ready. Otherwise
+    /// they are refused.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unready_fallback: bool,
     /// Host aliases that only the workload's own tasks can resolve. Each maps to a workload, a task or an
@@ -83,7 +84,7 @@ pub struct NetworkPolicy {
     /// The workloads whose tasks may connect. `None` allows all.
     pub allow_from: Option<BTreeSet<WorkloadName>>,
     pub egress: Egress,
-    /// Host aliases. Each maps to a workload, a task or an IPv4 address.
+    /// Extra host names that the task can resolve. Each maps to a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_aliases: BTreeMap<String, String>,
 }
@@ -219,8 +220,8 @@ pub struct Template {
 }
 
 impl Template {
-    /// Whether tasks of this template can switch to `new` without a restart, because at most limits and
-    /// policies differ.
+    /// Whether tasks of this template can switch to the template `new` without a restart, which is the case
+    /// if only limits and policies differ.
     pub fn can_update_in_place(&self, new: &Template) -> bool {
         self.updated_in_place(new) == *new
     }
@@ -274,17 +275,17 @@ impl Template {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Container {
-    /// Unique within the task.
+    /// The container's name, unique within the task.
     pub name: String,
-    /// The image reference.
+    /// The container image reference.
     pub image: String,
-    /// Replaces the image's entrypoint.
+    /// Replaces the container image's entrypoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// Replaces the image's arguments.
+    /// Replaces the container image's default arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
-    /// Added to the image's environment.
+    /// Environment variables added to those of the container image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<EnvVar>,
     /// The ports that the container listens on.
@@ -293,7 +294,7 @@ pub struct Container {
     /// Overrides the image's working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,
-    /// `uid`, `uid:gid` or a user name of the image.
+    /// The user to run as: `uid`, `uid:gid` or a user name defined in the container image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     #[serde(default)]
@@ -307,10 +308,11 @@ pub struct Container {
     /// The probe for both readiness and liveness. Defaults to the image's HEALTHCHECK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthcheck: Option<Health>,
-    /// Decides whether the container gets traffic, in place of `healthcheck`. Its failure never restarts the container.
+    /// The probe that decides whether the container gets traffic, in place of `healthcheck`. Its failure
+    /// never restarts the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readiness_probe: Option<Probe>,
-    /// Decides whether the container is restarted, in place of `healthcheck`.
+    /// The probe that decides whether the container is restarted, in place of `healthcheck`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub liveness_probe: Option<Probe>,
     /// Whether this is an init container, which runs to completion before the others start.
@@ -365,22 +367,22 @@ pub struct VolumeMount {
         skip_serializing_if = "VolumeMount::is_default_replicas"
     )]
     pub replicas: u32,
-    /// Interval between the snapshots that are sent to the replica.
+    /// Interval between the volume snapshots that are sent to the node that holds the volume's replica.
     #[serde(
         default = "VolumeMount::default_replication_interval",
         skip_serializing_if = "VolumeMount::is_default_replication_interval",
         with = "duration"
     )]
     pub replication_interval: Duration,
-    /// Maximum replication lag at which a failover is automatic. See
+    /// Maximum replication lag at which failover to the volume's replica is automatic. See
     /// [`crate::replication::ReplicationPolicy`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
     pub max_lag: Option<Duration>,
     /// How much of a node's disk capacity the volume reserves. Defaults to its full size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserve: Option<MemoryBytes>,
-    /// Whether an empty volume is populated with the image's files at the mount path before the container
-    /// starts.
+    /// Whether an empty volume is populated with the container image's files at the mount path before the
+    /// container starts.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub from_image: bool,
     /// Whether this container may only read the volume.
@@ -449,12 +451,12 @@ pub struct EnvVar {
 /// A port that a container listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// Names the port within the container.
+    /// The port's name within the container.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The port number, 1 to 65535.
     pub port: u16,
-    /// Defaults to TCP.
+    /// The port's transport protocol. Defaults to TCP.
     #[serde(default)]
     pub protocol: Protocol,
     /// The node port that forwards to this port on every node.
@@ -487,7 +489,7 @@ pub struct Resources {
 #[serde(default, rename_all = "camelCase")]
 pub struct RestartPolicy {
     pub mode: RestartMode,
-    /// The delay before the first restart. It doubles with each further restart.
+    /// The delay before a container's first restart. It doubles with each further restart.
     #[serde(with = "duration")]
     pub backoff: Duration,
     /// The maximum delay between restarts.
@@ -531,21 +533,25 @@ pub enum RestartMode {
 #[serde(default, rename_all = "camelCase")]
 pub struct MigrationPolicy {
     pub mode: MigrationMode,
-    /// Target freeze time. The task is frozen once the estimated freeze time is below this budget.
+    /// Desired maximum freeze time of a migration. Pre-copy ends, and the task is frozen, once the estimated
+    /// freeze time is below this budget.
     #[serde(with = "duration")]
     pub downtime_budget: Duration,
     /// Maximum time from when a migration leaves the queue until the task is frozen.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// What happens when `timeout` expires.
+    /// What happens to a migration whose pre-copy has not converged when `timeout` expires.
     pub on_timeout: OnTimeout,
-    /// Bandwidth limit while the task is running, in bytes per second. `None` means unlimited.
+    /// Bandwidth limit for migration traffic while the task is running, in bytes per second. `None` means
+    /// unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<MemoryBytes>,
-    /// What is compared before a migration commits, or a restored checkpoint runs.
+    /// How thoroughly restored processes are compared with the originals before a migration commits or a
+    /// restored checkpoint runs.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
-    /// Whether the balancer may migrate the tasks. Does not affect drains and `migrate`.
+    /// Whether the scheduler may migrate the tasks on its own to balance load. Does not affect drains and
+    /// `migrate`.
     pub automatic: bool,
 }
 
@@ -569,21 +575,22 @@ impl Default for MigrationPolicy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationOverrides {
     pub mode: Option<MigrationMode>,
-    /// See [`MigrationPolicy::downtime_budget`].
+    /// Overrides the desired maximum freeze time; see [`MigrationPolicy::downtime_budget`].
     pub downtime_budget: Option<Duration>,
-    /// See [`MigrationPolicy::timeout`].
+    /// Overrides how long a migration may take until the task is frozen; see [`MigrationPolicy::timeout`].
     pub timeout: Option<Duration>,
-    /// See [`MigrationPolicy::on_timeout`].
+    /// Overrides what happens when a migration times out; see [`MigrationPolicy::on_timeout`].
     pub on_timeout: Option<OnTimeout>,
-    /// See [`MigrationPolicy::bandwidth`].
+    /// Overrides the migration's bandwidth limit; see [`MigrationPolicy::bandwidth`].
     pub bandwidth: Option<MemoryBytes>,
-    /// See [`MigrationPolicy::verify`].
+    /// Overrides how thoroughly the restored processes are verified; see [`MigrationPolicy::verify`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verification>,
 }
 
 impl MigrationPolicy {
-    /// Applies a request's overrides to the policy. The mode `never` cannot be overridden.
+    /// Applies a migration request's overrides to the workload's policy. The mode `never` cannot be
+    /// overridden.
     #[must_use]
     pub fn with(&self, overrides: &MigrationOverrides) -> MigrationPolicy {
         let mode = match self.mode {
@@ -606,10 +613,11 @@ impl MigrationPolicy {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MigrationMode {
-    /// Use the best mode that both nodes support.
+    /// Use the best migration mode that both the source and the target node support.
     #[default]
     Auto,
-    /// Copy while the task runs, then freeze it for the remainder. Fails if the nodes don't support pre-copy.
+    /// Copy memory and files while the task runs, then freeze it to copy the remainder. Fails if the nodes
+    /// don't support pre-copy.
     PreCopy,
     /// Freeze the task, copy everything, then resume it on the target.
     StopCopy,
@@ -630,15 +638,17 @@ impl MigrationMode {
     }
 }
 
-/// What is compared between source and target while the task is frozen. A difference aborts the migration.
+/// What is compared between a migration's source and target while the task is frozen. A difference aborts the
+/// migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verification {
-    /// The kernel's state of the processes: credentials, mappings, descriptors, sockets and so on.
+    /// Compare the kernel's state of the processes: credentials, memory mappings, file descriptors, sockets
+    /// and so on.
     #[default]
     State,
-    /// The process state, plus checksums of all memory, files and volumes. The freeze time grows with their
-    /// size.
+    /// Compare the process state, plus checksums of all memory, files and volumes. The migration's freeze
+    /// time grows with their size.
     Contents,
 }
 
@@ -687,7 +697,8 @@ pub enum NodeLossPolicy {
 }
 
 impl NodeLossPolicy {
-    /// Whether the task may run elsewhere once its node is lost, and therefore runs under a lease.
+    /// Whether the task may be restarted elsewhere once its node is lost. Such a task runs under a lease, so
+    /// that it can't run on two nodes at once.
     pub fn is_leased(self) -> bool {
         match self {
             NodeLossPolicy::Restart | NodeLossPolicy::Restore => true,
@@ -710,7 +721,8 @@ impl Template {
         self.containers.iter().flat_map(Container::sources)
     }
 
-    /// Returns a copy of the template in which each secret reference has the pin that `pin` returns for it.
+    /// Returns a copy of the template in which each secret reference is pinned to the secret version
+    /// (fingerprint) that `pin` returns for it.
     #[must_use]
     pub fn with_pins(&self, pin: impl Fn(&SecretRef, OnChange) -> Option<u64>) -> Template {
         let mut template = self.clone();
@@ -725,8 +737,8 @@ impl Template {
         template
     }
 
-    /// Returns a copy of the template without secret pins, as a user writes it. It refers to the secrets'
-    /// current values.
+    /// Returns a copy of the template whose secret references are not pinned to versions, as a user writes
+    /// it. It refers to the secrets' current values.
     #[must_use]
     pub fn without_pins(&self) -> Template {
         self.with_pins(|_, _| None)

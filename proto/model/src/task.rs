@@ -14,7 +14,7 @@ pub struct Task {
     pub revision: u64,
     /// The task's IP, which it keeps when it migrates.
     pub ip: Ipv4Addr,
-    /// The owner: the only node that may run the task, at `epoch`.
+    /// The task's owner: the only node that may run it under the fencing epoch `epoch`.
     pub node: Option<NodeName>,
     /// The fencing epoch under which the owning node may run the task.
     pub epoch: Epoch,
@@ -22,12 +22,12 @@ pub struct Task {
     pub desired: DesiredState,
     /// The task's status, written from the owning node's reports.
     pub observed: TaskStatus,
-    /// The migration that fences the task, if any.
+    /// The migration in progress that currently holds this task, if any.
     pub migration: Option<MigrationId>,
-    /// When the task's slot was created, in Unix milliseconds.
+    /// When the task's slot (its ordinal in the workload) was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// The checkpoint to restore the container from at this epoch, instead of starting the image. Cleared
-    /// once the task has run.
+    /// The checkpoint to restore the container from on its current placement, instead of starting it from its
+    /// container image. Cleared once the task has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointName>,
     /// The checkpoint after which the task was stopped. The task is not placed again until a checkpoint is
@@ -38,7 +38,7 @@ pub struct Task {
     /// container ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// A summary of the task's past migrations, for the balancer.
+    /// A summary of the task's past migrations, used when planning migrations to balance load.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub migration_history: MigrationHistory,
     /// The node on which other tasks were preempted for this one. Cleared once the task is placed.
@@ -52,8 +52,8 @@ impl Task {
         Mac::of(self.ip)
     }
 
-    /// Whether a pause of `before`, an earlier state of this task, still applies: the same processes still
-    /// exist and are meant to keep running.
+    /// Whether a user's pause of the task still applies, given its earlier state `before`: the same processes
+    /// still exist and are meant to keep running.
     pub fn keeps_pause_of(&self, before: &Task) -> bool {
         let is_same_run = (self.epoch, self.observed.restarts) == (before.epoch, before.observed.restarts);
         is_same_run
@@ -71,7 +71,7 @@ pub enum DesiredState {
     Stop,
 }
 
-/// The observed state of a task at its current epoch.
+/// The observed state of a task under its current fencing epoch, as its node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     pub phase: TaskPhase,
@@ -112,9 +112,9 @@ pub enum TransferPhase {
     /// No migration or checkpoint is affecting the task.
     #[default]
     Idle,
-    /// The task is running during pre-copy, and may be frozen at any moment.
+    /// The task is running while its memory is being copied (pre-copy), and may be frozen at any moment.
     Copying,
-    /// The task is frozen.
+    /// The task is frozen for a migration or a checkpoint.
     Frozen,
 }
 

@@ -14,8 +14,8 @@ pub const REVISIONS_KEPT: usize = 10;
 #[serde(default, rename_all = "camelCase")]
 pub struct UpdatePolicy {
     pub order: UpdateOrder,
-    /// How many tasks the update may make unavailable at once. With [`UpdateOrder::StartFirst`], the number of
-    /// surge tasks instead.
+    /// How many tasks a rolling update may make unavailable at once. With [`UpdateOrder::StartFirst`], the
+    /// number of surge tasks instead.
     pub parallelism: u32,
     /// How long a new task must stay ready, without a restart, before the next one is replaced.
     #[serde(with = "duration")]
@@ -23,7 +23,7 @@ pub struct UpdatePolicy {
     /// How long a new task may take to become ready.
     #[serde(with = "duration")]
     pub progress_deadline: Duration,
-    /// What happens if a new task fails.
+    /// What a rolling update does if a task of the new revision fails.
     pub on_failure: OnFailure,
 }
 
@@ -50,7 +50,7 @@ impl UpdatePolicy {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UpdateOrder {
-    /// Stop the old task, then start its replacement in the same slot.
+    /// Stop the old task, then start its replacement under the same task name.
     #[default]
     StopFirst,
     /// Run surge tasks in addition to the replicas for the duration of the update.
@@ -75,8 +75,8 @@ pub struct Rollout {
     /// The revision to roll back to if the update fails. `None` if no revision has worked yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<u64>,
-    /// When the update started or was last resumed, in Unix milliseconds on the schedulers' clock. Earlier
-    /// failures are ignored.
+    /// When the rolling update started or was last resumed, in Unix milliseconds on the schedulers' clock.
+    /// Task failures before this time are ignored.
     pub since_ms: u64,
     /// Whether the update is paused until a user resumes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -95,7 +95,7 @@ pub struct Revision {
     pub origin: RevisionOrigin,
     /// The main container's image, as the user wrote it.
     pub image: String,
-    /// Images of all other containers, as the user wrote them, by container name.
+    /// Image references of the sidecars and init containers, as the user wrote them, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secondary_images: BTreeMap<String, String>,
     /// Why the rollout of this revision failed, if it did.
@@ -103,7 +103,7 @@ pub struct Revision {
     pub failure: Option<TaskFailure>,
 }
 
-/// What created a revision.
+/// What caused a workload revision to be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RevisionOrigin {

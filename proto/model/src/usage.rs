@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// Interval between an agent's usage reports, in milliseconds. Agents report more often while memory is low.
 pub const REPORT_INTERVAL_MS: u64 = 10_000;
 
-/// Number of ten-second buckets: one minute, plus the current bucket.
+/// Number of ten-second buckets in a task's CPU usage history: one minute, plus the current bucket.
 const FINE_SLOTS: usize = 7;
 const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
 const COARSE_SLOTS: usize = 36;
@@ -21,12 +21,13 @@ const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;
 /// The number of samples in a [`DemandSeries`].
 pub const SAMPLES: usize = 2 + COARSE_SLOTS;
 
-/// CPU demand over time in cores, newest first: two half minutes, then three hours in steps of five minutes.
+/// A task's CPU demand over time in cores, newest first: two 30-second samples, then three hours in steps of
+/// five minutes.
 pub type DemandSeries = [f32; SAMPLES];
 
 /// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they get.
 pub const SATURATION_THRESHOLD: f32 = 0.95;
-/// The CPU pressure at which a task counts as waiting for CPU.
+/// The CPU pressure (PSI), in per mille, at which a task counts as waiting for CPU.
 const WAITING_PERMILLE: u32 = 100;
 /// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real demand
 /// can't be measured. With a larger factor, noise near saturation would trigger migrations.
@@ -42,7 +43,8 @@ pub struct TaskUsage {
     pub cpu_pressure_permille: Option<u32>,
     /// Share of time in which the task was stalled on memory.
     pub memory_pressure_permille: Option<u32>,
-    /// Whether the task runs at its own CPU limit, so that no other node would give it more.
+    /// Whether the task runs at its own CPU limit, so that migrating it to another node would not give it
+    /// more CPU.
     pub is_at_limit: bool,
     /// Memory usage excluding inactive page cache, as `kubectl top` shows it.
     pub working_set_bytes: u64,
@@ -53,7 +55,7 @@ pub struct TaskUsage {
 /// Resource usage of a node's tasks and other processes since its last report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeUsage {
-    /// The tasks that have run for the whole interval.
+    /// The usage of each task that has run for the whole reporting interval.
     pub tasks: BTreeMap<TaskId, TaskUsage>,
     /// How much of the node's capacity is used by processes outside of tasks.
     pub other: TaskUsage,
@@ -99,12 +101,12 @@ impl NodeUsage {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsageHistories {
     pub tasks: BTreeMap<TaskId, UsageHistory>,
-    /// The history of [`NodeUsage::other`].
+    /// The usage history of the node's processes outside of tasks ([`NodeUsage::other`]).
     pub other: Option<UsageHistory>,
 }
 
 impl UsageHistories {
-    /// The latest sample of each history, as a usage report.
+    /// The latest sample of each task's usage history, as a node usage report.
     pub fn last(&self) -> NodeUsage {
         let tasks = self.tasks.iter().map(|(task, history)| (task.clone(), history.last));
         NodeUsage {
@@ -113,7 +115,7 @@ impl UsageHistories {
         }
     }
 
-    /// Adds a node's usage report to the histories.
+    /// Adds a node's usage report to the per-task usage histories.
     pub fn record(&mut self, usage: &NodeUsage, capacity: ResourceAmounts, now_ms: u64) {
         let is_saturated = usage.is_saturated(capacity);
         for (task, used) in &usage.tasks {
@@ -124,34 +126,34 @@ impl UsageHistories {
     }
 }
 
-/// One task's usage over the last three hours.
+/// One task's CPU and memory usage over the last three hours.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UsageHistory {
-    /// CPU demand in cores, newest first. Buckets are aligned to the wall clock, so that those of different
-    /// tasks can be summed.
+    /// The task's CPU demand in cores per ten-second bucket, newest first. Buckets are aligned to the wall
+    /// clock, so that those of different tasks can be summed.
     fine: [f32; FINE_SLOTS],
     coarse: [f32; COARSE_SLOTS],
-    /// The time of the last sample, in Unix milliseconds.
+    /// The time of the last usage sample, in Unix milliseconds.
     at_ms: u64,
-    /// How much time the history covers.
+    /// How much time the usage history covers, in milliseconds.
     pub span_ms: u64,
     /// The most recent usage sample.
     pub last: TaskUsage,
-    /// How fast `unreclaimable_bytes` grew before the last sample.
+    /// How fast the task's unreclaimable memory grew between the last two usage samples.
     pub growth_bytes_per_s: u64,
-    /// The largest working set of about the last three hours.
+    /// The task's largest memory working set in about the last three hours.
     pub peak_bytes: u64,
     peak_at_ms: u64,
 }
 
 impl UsageHistory {
-    /// Creates an empty history whose first sample will be recorded at `now_ms`.
+    /// Creates an empty usage history whose first sample will be recorded at `now_ms`.
     pub fn before(now_ms: u64) -> UsageHistory {
         UsageHistory::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
     }
 
-    /// Rebuilds a history from the buckets that another daemon exported with [`UsageHistory::slots`]. Missing
-    /// buckets are zero.
+    /// Rebuilds a task's usage history from the CPU demand buckets that another daemon exported with
+    /// [`UsageHistory::slots`]. Missing buckets are zero.
     pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> UsageHistory {
         let cores = |at: usize| cpu_millis.get(at).map_or(0.0, |millis| *millis as f32 / 1000.0);
         UsageHistory {
@@ -166,20 +168,21 @@ impl UsageHistory {
         }
     }
 
-    /// The CPU demand in all buckets of the history, in millicores.
+    /// The CPU demand in all time buckets of the usage history, in millicores.
     pub fn slots(&self) -> Vec<u32> {
         let millis = |cores: &f32| u32::try_from(millis(*cores)).unwrap_or(u32::MAX);
         self.fine.iter().chain(&self.coarse).map(millis).collect()
     }
 
-    /// Caps the history at what a task can plausibly demand on a node with this capacity.
+    /// Caps the usage history at what a task can plausibly demand on a node with this capacity.
     pub fn clamp(&mut self, capacity: ResourceAmounts) {
         let most = UNMET_DEMAND_FACTOR * capacity.cpu_millis as f32 / 1000.0;
         self.fine.iter_mut().chain(&mut self.coarse).for_each(|cores| *cores = cores.min(most));
         self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
     }
 
-    /// Records the task's usage since the last sample. `is_saturated` is [`NodeUsage::is_saturated`].
+    /// Records the task's usage since the last sample. `is_saturated` says whether the node's CPUs are fully
+    /// used ([`NodeUsage::is_saturated`]).
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
         let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
         let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
@@ -197,7 +200,8 @@ impl UsageHistory {
         (self.at_ms, self.span_ms, self.last) = (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
     }
 
-    /// CPU demand over time, as of `now_ms`. The time before the history starts is filled with the mean.
+    /// The task's CPU demand over time, as of `now_ms`. Samples from before the usage history starts are
+    /// filled with the mean.
     pub fn series(&self, now_ms: u64) -> DemandSeries {
         let known = self.known_slots();
         let (mean_cores, missed) = (mean(known), slots_between(self.at_ms.saturating_sub(1), now_ms));
@@ -248,9 +252,9 @@ fn mean(values: &[f32]) -> f32 {
     values.iter().sum::<f32>() / values.len() as f32
 }
 
-/// Records `value` in the buckets that `period` covers. A new bucket starts as a copy of the previous one,
-/// and holds the exact mean once it is complete. A short spike therefore weighs the same at the start of a
-/// bucket as at its end.
+/// Records `value` in the time buckets of a usage history that `period` covers. A new bucket starts as a copy
+/// of the previous one, and holds the exact mean once it is complete. A short spike therefore weighs the same
+/// at the start of a bucket as at its end.
 fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
     let mut at_ms = period.start.max(period.end.saturating_sub(slot_ms * (slots.len() as u64 + 1)));
     while at_ms < period.end {

@@ -44,7 +44,7 @@ pub const BANDWIDTH_MIN: u64 = 1 << 20;
 pub struct Violation {
     /// The field's path, such as `spec.template.containers[0].image`.
     pub field: String,
-    /// What is wrong with the value, and how to fix it.
+    /// What is wrong with the manifest field's value, and how to fix it.
     pub problem: String,
 }
 
@@ -468,10 +468,10 @@ pub fn is_label_key(key: &str) -> bool {
     }
 }
 
-/// Maximum length of an image reference with name, tag and digest.
+/// Maximum length of a container image reference with name, tag and digest.
 const REFERENCE_MAX: usize = 255 + ":".len() + 128 + "@sha256:".len() + 64;
 
-/// Whether `text` looks like an image reference. The image store does the full parsing.
+/// Whether `text` looks like a container image reference. The image store does the full parsing.
 fn is_reference(text: &str) -> bool {
     let byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'/' | b':' | b'@');
     (1..=REFERENCE_MAX).contains(&text.len())

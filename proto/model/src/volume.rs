@@ -1,43 +1,46 @@
 //! Persistent volumes.
 //!
-//! A volume, such as `db-0/data`, belongs to a slot of a workload, not to a task or a revision. It exists
-//! before the task starts and after the task is gone. The task can only start on the node that stores the
-//! volume.
+//! A volume, such as `db-0/data`, belongs to a slot of a workload (like a StatefulSet ordinal), not to a task
+//! or a revision. It exists before the task starts and after the task is gone. The task can only start on the
+//! node that stores the volume.
 
 use crate::ids::{Epoch, IdError, MigrationId, NodeName, TaskId, is_label};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// A volume's id, `<task>/<name>`, such as `db-0/data`. A volume that is detached from its slot has a numeric
-/// suffix: `db-0/data.1`.
+/// A volume's id, `<task>/<name>`, such as `db-0/data`. A detached volume, which its task no longer uses, has
+/// a numeric suffix: `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeId {
-    /// The slot that owns the volume, identified by the slot's task id.
+    /// The id of the task, such as `db-0`, whose workload slot (ordinal) owns the volume.
     pub task: TaskId,
     /// The volume's name in the workload's template.
     pub name: String,
 }
 
 impl VolumeId {
-    /// The id that the volume gets when it is detached, which happens when its slot continues without it.
+    /// The id that the volume gets when it is detached, which happens when its task continues without it: its
+    /// name gains the suffix `.number`.
     #[must_use]
     pub fn detached(&self, number: u32) -> VolumeId {
         VolumeId { task: self.task.clone(), name: format!("{}.{number}", self.base_name()) }
     }
 
-    /// The volume's name without the numeric suffix of a detached volume.
+    /// The volume's name without the numeric suffix that it gets when it is detached from its task (`data`
+    /// for `data.1`).
     pub fn base_name(&self) -> &str {
         self.name.split_once('.').map_or(&self.name, |(name, _)| name)
     }
 
-    /// The numeric suffix of a detached volume. Volumes that were detached together have the same suffix.
+    /// The numeric suffix of a volume that was detached from its task (`1` for `data.1`). Volumes that were
+    /// detached together have the same suffix.
     pub fn number(&self) -> Option<&str> {
         self.name.split_once('.').map(|(_, number)| number)
     }
 
-    /// Whether the volume is detached, so that its slot no longer uses it.
+    /// Whether the volume is detached: it still exists, but its task no longer uses it.
     pub fn is_detached(&self) -> bool {
         self.name.contains('.')
     }
@@ -77,15 +80,16 @@ impl From<VolumeId> for String {
 
 /// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`.
 ///
-/// The name is unique across clusters, and across the copies of one volume: the part after `@` is the epoch
-/// or the migration that brought the copy to its node. A request to delete a directory therefore can't hit
-/// one that was created later.
+/// The name is unique across clusters, and across the copies of one volume: the part after `@` is the task's
+/// fencing epoch or the id of the migration that brought the copy to its node. A request to delete a
+/// directory therefore can't hit one that was created later.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeDir(String);
 
 impl VolumeDir {
-    /// The directory of a volume that is created at the given time, in Unix milliseconds, for a task's epoch.
+    /// The directory name for a new volume, from its creation time in Unix milliseconds and its task's
+    /// fencing epoch.
     pub fn new(volume: &VolumeId, created_ms: u64, epoch: Epoch) -> VolumeDir {
         VolumeDir(format!("{}.{}.{created_ms}@{epoch}", volume.task, volume.name))
     }
@@ -97,7 +101,8 @@ impl VolumeDir {
         VolumeDir(format!("{volume}@{migration}"))
     }
 
-    /// The directory of the volume replica that the log entry with index `entry` creates.
+    /// The directory name for a volume replica. `entry` is the index of the Raft log entry that creates the
+    /// replica.
     #[must_use]
     pub fn for_replica(&self, entry: u64) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
@@ -177,10 +182,12 @@ pub struct Volume {
     /// The volume's replica, if replication is enabled and a node was found for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<VolumeReplica>,
-    /// The last complete replica, while `replica` is still being created on another node. It receives no more snapshots.
+    /// The volume's last complete replica, kept while its successor `replica` is still being created on
+    /// another node. It receives no more volume snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retired_replica: Option<VolumeReplica>,
-    /// Why the replica is behind or missing. Cleared by the next snapshot that arrives.
+    /// Why the volume's replica is behind or missing. Cleared when the next volume snapshot reaches the
+    /// replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_error: Option<String>,
     /// Incremented each time a task that may write to the volume is placed.
@@ -215,7 +222,7 @@ impl Volume {
         }
     }
 
-    /// The current replica and the retired one, if they exist.
+    /// The volume's current replica and the retired one that it is replacing, if they exist.
     pub fn replicas(&self) -> impl Iterator<Item = &VolumeReplica> {
         self.replica.iter().chain(&self.retired_replica)
     }
@@ -224,14 +231,15 @@ impl Volume {
 /// A replica of a volume on another node. It is always crash-consistent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReplica {
-    /// The node that stores the replica.
+    /// The node that stores the volume replica.
     pub node: NodeName,
-    /// The replica's directory on its node.
+    /// The volume replica's directory on its node.
     pub dir: VolumeDir,
-    /// When the replica's latest snapshot was taken, in Unix milliseconds on the clock of the volume's node.
-    /// `None` before the first snapshot.
+    /// When the latest volume snapshot that this replica holds was taken, in Unix milliseconds on the clock
+    /// of the volume's node. `None` before the first snapshot.
     pub at_ms: Option<u64>,
-    /// Whether the replica has every write: its snapshot was taken after the last task had stopped.
+    /// Whether the volume replica has every write: its snapshot was taken after the last task that used the
+    /// volume had stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_sync: bool,
 }
@@ -239,12 +247,12 @@ pub struct VolumeReplica {
 /// The label that names the Compose project of a workload.
 pub const PROJECT_LABEL: &str = "compose";
 
-/// A complete volume or replica, as an agent finds it on its disk.
+/// A complete volume or volume replica, as a node agent finds it on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredVolume {
     /// The size of the volume's file system.
     pub size_bytes: u64,
-    /// Time of the last write, in Unix milliseconds on the node's clock.
+    /// Time of the last write to the volume, in Unix milliseconds on the node's clock.
     pub modified_ms: u64,
 }
 

@@ -16,9 +16,10 @@ pub struct Workload {
     pub labels: Labels,
     /// The desired state, with all defaults filled in.
     pub spec: WorkloadSpec,
-    /// Starts at 1, and is incremented by each template change, rolling restart and job run.
+    /// The workload's current revision number. Starts at 1, and is incremented by each template change,
+    /// rolling restart and job run.
     pub revision: u64,
-    /// Changes with every write. Used for optimistic concurrency.
+    /// A version tag that changes with every write to the workload. Used for optimistic concurrency.
     pub etag: String,
     /// When the workload was first applied, in Unix milliseconds.
     pub created_ms: u64,
@@ -33,7 +34,7 @@ pub struct Workload {
     /// The most recent revisions, by number. Empty before the first update.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub revisions: BTreeMap<u64, Revision>,
-    /// For a daemon: the node that each slot is pinned to.
+    /// For a daemon workload: the node that each task ordinal (slot) is pinned to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub daemon_slots: BTreeMap<u32, NodeName>,
     /// The most recent runs of a job, by revision.
@@ -49,7 +50,8 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// The slots that should have a task, in order. Empty while the workload is being deleted.
+    /// The task ordinals (slots) that the workload should fill, in order. Empty while the workload is being
+    /// deleted.
     pub fn slots(&self) -> Vec<u32> {
         if self.deleting {
             return Vec::new();
@@ -77,7 +79,7 @@ impl Workload {
         }
     }
 
-    /// Whether the workload should have a task in `slot`.
+    /// Whether the workload should have a task with the ordinal `slot`.
     pub fn wants(&self, slot: u32) -> bool {
         match self.spec.kind {
             WorkloadKind::Daemon => !self.deleting && self.daemon_slots.contains_key(&slot),

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Maximum length of an image reference or digest, in bytes.
+/// Maximum length of a container image reference or digest, in bytes.
 const IMAGE_NAME_MAX: usize = 512;
 
 impl From<LogPosition> for wire::LogPosition {
@@ -225,7 +225,8 @@ impl TryFrom<wire::Assignment> for Assignment {
     }
 }
 
-/// Splits one map of an assignment diff into changed entries and removed keys.
+/// Splits one map of a node's assignment diff into the protobuf form: changed entries, and removed keys
+/// (those mapped to `None`).
 fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<String>) {
     let mut changed = Vec::new();
     let mut removed = Vec::new();
@@ -238,7 +239,8 @@ fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<S
     (changed, removed)
 }
 
-/// Merges changed entries and removed keys into one map of an assignment diff. The inverse of [`split`].
+/// Merges the protobuf lists of changed entries and removed keys into one map of a node's assignment diff.
+/// The inverse of [`split`].
 fn join<K, V>(
     changed: Vec<(K, V)>,
     removed: &[String],

@@ -1,4 +1,5 @@
-//! Conversions for checkpoints, and for their assignments and reports.
+//! Protobuf conversions for checkpoints, the schedulers' checkpoint assignments to agents, and the agents'
+//! reports.
 
 use super::{ValidationError, enumeration, parsed, required};
 use crate::v1 as wire;

@@ -1,4 +1,4 @@
-//! Conversions for endpoint subscriptions, endpoint updates and the catalog.
+//! Protobuf conversions for endpoint subscriptions, endpoint updates and the service catalog.
 
 use super::checkpoint::optional;
 use super::{ValidationError, parsed};

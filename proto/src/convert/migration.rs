@@ -195,7 +195,8 @@ impl From<PhaseTime> for wire::PhaseTime {
     }
 }
 
-/// Leaves `progress` unset, because the migration record does not contain it. The caller fills it in.
+/// Converts a migration record to protobuf. Leaves `progress` unset, because the record does not contain it.
+/// The caller fills it in.
 impl From<Migration> for wire::Migration {
     fn from(m: Migration) -> Self {
         wire::Migration {

@@ -79,8 +79,8 @@ impl From<wire::Exit> for Exit {
     }
 }
 
-/// Leaves the fields that come from the workload or the node unset, such as labels and image. The caller
-/// fills them in.
+/// Converts a task to protobuf. Leaves the fields that come from the workload or the node unset, such as
+/// labels and container image. The caller fills them in.
 impl From<Task> for wire::Task {
     fn from(task: Task) -> Self {
         wire::Task {
@@ -117,7 +117,8 @@ impl From<Task> for wire::Task {
     }
 }
 
-/// Leaves the node's resource usage unset, because it is derived from the tasks. The caller fills it in.
+/// Converts a node to protobuf. Leaves its resource usage unset, because that is derived from the tasks. The
+/// caller fills it in.
 impl From<Node> for wire::Node {
     fn from(node: Node) -> Self {
         wire::Node {
@@ -165,7 +166,8 @@ impl From<Capabilities> for wire::Capabilities {
     }
 }
 
-/// Drops tracking engines that this binary does not know, because it could not select them anyway.
+/// Converts a node's capabilities from protobuf. Drops dirty page tracking engines that this binary does not
+/// know, because it could not select them anyway.
 impl From<wire::Capabilities> for Capabilities {
     fn from(c: wire::Capabilities) -> Self {
         Capabilities {

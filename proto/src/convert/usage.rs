@@ -1,5 +1,5 @@
-//! Conversions for usage reports. They never fail: entries with an invalid task id are skipped, and the
-//! receiver clamps the values.
+//! Protobuf conversions for agents' resource usage reports. They never fail: entries with an invalid task id
+//! are skipped, and the receiver caps the values at the node's capacity.
 
 use crate::v1 as wire;
 use dray_model::TaskId;
@@ -72,7 +72,8 @@ pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> Usa
     }
 }
 
-/// Builds a usage report from the latest samples, with the full histories attached.
+/// Builds a node's resource usage report from each task's latest sample, with the full usage histories
+/// attached.
 pub fn report_with_histories(histories: &UsageHistories) -> wire::UsageReport {
     wire::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
 }

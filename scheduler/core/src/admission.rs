@@ -1,8 +1,10 @@
-//! Decides when a leader may start sending assignments to agents.
+//! Decides when a newly elected Raft leader may start sending assignments (the tasks to run) to node agents.
 //!
-//! Schedulers restored from an old backup can't detect that on their own. Their log assigns migrated tasks to
-//! their former nodes and lacks newer tasks, so following it would run some tasks twice and stop others. Only
-//! the agents can detect it: each reports the latest log position it has acted on.
+//! Schedulers restored from an old backup can't detect that on their own. Their Raft log assigns migrated
+//! tasks to their former nodes and lacks newer tasks, so following it would run some tasks twice and stop
+//! others. Only the agents can detect it: each reports the latest log position it has acted on. After an
+//! outage, the leader waits for these reports (the *roll call*). If one is ahead of the log, it blocks all
+//! changes until an operator intervenes (the *hold*).
 //!
 //! ```text
 //! elected --after an outage--> roll call --all ready nodes answered, or a lease has passed--> open
@@ -19,13 +21,16 @@ use crate::state::State;
 use dray_model::{Liveness, NodeName};
 use std::collections::BTreeSet;
 
-/// Decides whether a leader may serve agents. Times are milliseconds on the scheduler's monotonic clock.
+/// Decides whether a Raft leader may serve agents, or must first check that its log is not older than what
+/// they have acted on. Times are milliseconds on the scheduler's monotonic clock.
 #[derive(Debug, Clone)]
 pub struct Admission {
     lease_ms: u64,
-    /// Start and end of the latest period in which this process knew of a leader, ignoring short gaps.
+    /// Start and end of the latest period in which this scheduler process knew of a Raft leader, ignoring
+    /// short gaps.
     leader_known_ms: Option<(u64, u64)>,
-    /// Whether the log is known to be the one that agents have been following.
+    /// Whether this scheduler's Raft log is known to be the one that agents have been following, and not an
+    /// old backup.
     is_trusted: bool,
     roll_call: RollCall,
 }
@@ -38,13 +43,14 @@ struct RollCall {
 }
 
 impl Admission {
-    /// Creates the admission state of a newly started process, which doesn't trust its log yet.
+    /// Creates the admission state of a newly started scheduler, which can't yet rule out that its Raft log
+    /// was restored from an old backup.
     pub fn new(lease_ms: u64) -> Admission {
         Admission { lease_ms, leader_known_ms: None, is_trusted: false, roll_call: RollCall::default() }
     }
 
-    /// Records whether this scheduler knows of a leader (possibly itself). Call several times per lease, on
-    /// followers too.
+    /// Records whether this scheduler knows of a Raft leader (possibly itself). Call several times per lease
+    /// duration, on followers too.
     pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
         // A gap of up to half a lease is too short for a restore from backup.
         if self.leader_known_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
@@ -59,19 +65,21 @@ impl Admission {
         self.is_trusted |= state.identity().cluster().is_none();
     }
 
-    /// Whether the node has responded to the roll call in this term. Such a node can't legitimately be ahead
-    /// of the log, so a malicious node can't put the cluster on hold repeatedly.
+    /// Whether the node has reported its Raft log position to the leader of this term (the roll call). From
+    /// then on it can't legitimately be ahead of the log, so such claims are ignored, and a malicious node
+    /// can't halt the cluster repeatedly.
     pub fn has_responded(&mut self, term: u64, node: &NodeName) -> bool {
         self.roll_call_of(term).responded.contains(node)
     }
 
-    /// Records a node's roll call response: the log contains either the node's position or the hold that the
-    /// node caused.
+    /// Records that a node has reported its Raft log position to the new leader. Call once the log contains
+    /// either that position, or the cluster hold (a stop of all changes) that the node caused by being ahead.
     pub fn record_response(&mut self, term: u64, node: &NodeName) {
         self.roll_call_of(term).responded.insert(node.clone());
     }
 
-    /// Whether the leader of this term may plan and serve agents.
+    /// Whether the leader of this Raft term may plan and serve agents: it no longer waits for the nodes' log
+    /// positions, and the cluster is not on hold.
     pub fn is_open(&mut self, state: &State, term: u64) -> bool {
         let is_trusted = self.is_trusted;
         let roll_call = self.roll_call_of(term);

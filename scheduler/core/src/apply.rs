@@ -44,7 +44,7 @@ use crate::state::{RequestLookup, State};
 use checkpoints::{CheckpointImport, CheckpointRequest};
 use dray_model::event::EventLevel as Severity;
 
-/// Applies the command in the log entry at `index`.
+/// Applies the command in the Raft log entry at `index` to the replicated state.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     state.begin(index, command.now_ms);
     state.set_user(command.by.clone());
@@ -58,8 +58,8 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     Outcome { result, changes, affected }
 }
 
-/// Whether a node's report contains nothing new. Every node reports its full state after an election, which
-/// would otherwise cost one log entry per node.
+/// Whether a node's status report contains nothing new, and so needs no Raft log entry. Every node reports
+/// its full state after an election, which would otherwise cost one entry per node.
 pub fn is_redundant(state: &State, op: &Op) -> bool {
     let Op::Report { node, session: _, tasks, migrations, images, checkpoints, all_checkpoints, .. } = op
     else {
@@ -76,7 +76,8 @@ pub fn is_redundant(state: &State, op: &Op) -> bool {
         && !(*all_checkpoints && checkpoints::unreported(state, node, checkpoints).next().is_some())
 }
 
-/// Removes the items that don't concern the reporting node from a report, so that they never reach the log.
+/// Removes the tasks, migrations and container images that don't concern the reporting node from its status
+/// report, so that they never reach the Raft log.
 pub fn drop_foreign(state: &State, op: &mut Op) {
     let Op::Report { node, tasks, migrations, images, .. } = op else { return };
     let node = &*node;
@@ -87,7 +88,7 @@ pub fn drop_foreign(state: &State, op: &mut Op) {
     images.retain(|report| images::key(state, report).is_some());
 }
 
-/// Applies an entry without a command, such as the no-op that Raft appends at the start of a term.
+/// Applies a Raft log entry without a command, such as the no-op that Raft appends at the start of a term.
 pub fn apply_noop(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
@@ -246,8 +247,8 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
     }
 }
 
-/// Refuses a stale command. `what` is the precondition that held when the command was planned and no longer
-/// does.
+/// Builds the refusal for a command that the state has outdated. `what` is the precondition that held when
+/// the command was planned and no longer does.
 fn stale(what: String) -> Refusal {
     Refusal::Stale { what }
 }

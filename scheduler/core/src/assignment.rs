@@ -1,13 +1,13 @@
-//! Computes a node's assignment as a pure function of the state. The daemon diffs it against the last one
-//! sent, and sends the difference.
+//! Computes a node's assignment (everything that it must run and know) as a pure function of the replicated
+//! state. The scheduler daemon diffs it against the last one sent, and sends the difference.
 //!
 //! The cost of computing an assignment depends on the node's size, not the cluster's. The daemon recomputes
-//! it only if a log entry affected the node ([`crate::outcome::AffectedNodes`]), or to refresh the list of
-//! holders of an image that the node lacks ([`lacks_images`]).
+//! it only if a Raft log entry affected the node ([`crate::outcome::AffectedNodes`]), or to refresh the list
+//! of nodes that hold a container image that this node lacks ([`lacks_images`]).
 //!
-//! An agent may run or thaw an instance only if `tasks` lists it at its epoch with `Run`, and no undecided
-//! migration in the assignment fences it. The source therefore sees a commit as the task disappearing, and an
-//! abort as the migration disappearing while the task remains.
+//! An agent may run or thaw a task only if `tasks` lists it at its fencing epoch with `Run`, and no
+//! uncommitted migration in the assignment requires it to stay frozen. A migration's source therefore sees a
+//! commit as the task disappearing, and an abort as the migration disappearing while the task remains.
 
 mod checkpoints;
 
@@ -29,16 +29,17 @@ use dray_model::{
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Maximum number of image holders listed for a node that lacks the image.
+/// Maximum number of nodes to fetch a container image from that are listed for a node that lacks it.
 const IMAGE_HOLDERS_MAX: usize = 4;
 
-/// Computes everything that a node must run and know. The generation is the index of the last applied entry;
-/// assignments that differ only in generation are equivalent.
+/// Computes a node's assignment: everything that it must run and know. Its `generation` is the index of the
+/// last applied Raft log entry; assignments that differ only in generation are equivalent.
 pub fn assignment(state: &State, node: &NodeName) -> Assignment {
     assignment_with(state, node, &CheckpointAssignments::of(state))
 }
 
-/// Like [`assignment`], but with precomputed checkpoint assignments.
+/// Computes everything that a node must run and know, like [`assignment`], but with the checkpoints to take
+/// and keep precomputed.
 pub fn assignment_with(state: &State, node: &NodeName, assignments: &CheckpointAssignments) -> Assignment {
     Assignment {
         generation: state.applied(),
@@ -53,16 +54,18 @@ pub fn assignment_with(state: &State, node: &NodeName, assignments: &CheckpointA
     }
 }
 
-/// The diff to send to a node whose last assignment was `sent`, or `None` if nothing changed. A new witness
-/// set always produces a diff, even an empty one, because the leader waits for all nodes to acknowledge it.
+/// The diff to send to a node whose last assignment was `sent`, or `None` if nothing changed. A new set of
+/// witness nodes (which agents query while there is no leader) always produces a diff, even an empty one,
+/// because the leader waits for all nodes to acknowledge it.
 pub fn diff_to_send(state: &State, sent: &Assignment, next: &Assignment) -> Option<AssignmentDiff> {
     let diff = sent.diff(next);
     let must_know = state.witnesses().since() > sent.generation;
     (!diff.is_empty() || must_know).then_some(diff)
 }
 
-/// Whether a node still lacks an assigned image. Changes to the image's holders don't trigger a new
-/// assignment, so the caller should recompute it after a while.
+/// Whether a node still lacks a container image that it should hold. Its assignment lists nodes to fetch the
+/// image from, and a change of those doesn't trigger a new assignment, so the caller should recompute it
+/// after a while.
 pub fn lacks_images(state: &State, node: &NodeName, assignment: &Assignment) -> bool {
     let is_here = |reference: &str| state.images().get(reference).is_none_or(|i| i.holders.contains(node));
     assignment.images.values().any(|image| !image.unused && !is_here(&image.reference))
@@ -145,8 +148,9 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
     discarded.chain(copied).collect()
 }
 
-/// The migrations that a node takes part in. Undecided ones involve both sides. After the commit, the target
-/// is involved until it has resumed the task and has all its memory, and the source until it has cleaned up.
+/// The migrations that a node takes part in. Until the commit or abort, a migration involves both source and
+/// target. After the commit, the target is involved until it has resumed the task and has all its memory, and
+/// the source until it has cleaned up.
 fn migrations(state: &State, node: &NodeName) -> BTreeMap<MigrationId, MigrationAssignment> {
     let mine = state.migrations().values().filter_map(|migration| {
         let side = side(migration, node)?;
@@ -214,8 +218,8 @@ fn migration_assignment(
     })
 }
 
-/// When the source should freeze the task. Members of a migration group wait until all of them have
-/// converged.
+/// When a migration's source should freeze the task. Members of a migration group wait until pre-copy has
+/// converged for all of them.
 fn freeze(state: &State, migration: &Migration) -> FreezeTrigger {
     if migration.forced {
         return FreezeTrigger::Now;
@@ -225,8 +229,8 @@ fn freeze(state: &State, migration: &Migration) -> FreezeTrigger {
     if ready { FreezeTrigger::Now } else { FreezeTrigger::Wait }
 }
 
-/// Maps the IP of each task that migrates to or from this node to its owner's underlay IP. The node looks up
-/// all other tasks on demand.
+/// Maps the IP of each task that migrates to or from this node to the underlay IP of the node that owns the
+/// task. The node looks up routes to all other tasks on demand.
 fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     let elsewhere = |task: &Task| {
         let owner = task.node.as_ref().filter(|owner| *owner != here)?;
@@ -236,7 +240,8 @@ fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     moving.filter_map(|migration| elsewhere(state.task(&migration.task)?)).collect()
 }
 
-/// The witness nodes that this node queries when there is no leader.
+/// The witness nodes: those that this node's agent queries before renewing its own leases while there is no
+/// Raft leader.
 fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
     let peer = |node: &Node| PeerNode {
         peer_address: node.info.peer_address,
@@ -248,8 +253,8 @@ fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
     others.map(|node| (node.name.clone(), peer(node))).collect()
 }
 
-/// The images that a node should hold or remove. It holds those of its current and incoming tasks, plus its
-/// share of all images so that each survives a node loss.
+/// The container images that a node should hold or remove. It holds those of its current and incoming tasks,
+/// plus its share of all images so that each survives a node loss.
 fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     let run = state.tasks_on(node).map(|task| (task, task.revision));
     let incoming = state.migrations().values().filter(|m| m.is_undecided() && m.target == *node);
@@ -267,8 +272,8 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     held.chain(dropped).map(|image| (image.reference.clone(), image)).collect()
 }
 
-/// An image's assignment, with some holders to fetch it from if the node lacks it. Different nodes get
-/// different holders, to spread the load.
+/// Describes a container image for a node's assignment, with some nodes to fetch it from if this node lacks
+/// it. Different nodes get different sources, to spread the load.
 fn image_assignment(state: &State, here: &NodeName, image: &Image) -> ImageAssignment {
     let holders = if image.holders.contains(here) { Vec::new() } else { holders(state, here, image) };
     let (reference, digest) = (image.reference.clone(), image.digest.clone());

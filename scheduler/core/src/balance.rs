@@ -40,21 +40,21 @@ use std::collections::BTreeMap;
 /// Maximum number of migrations in one plan, and of concurrent migrations started by the balancer.
 pub const MIGRATIONS_MAX: u32 = 100;
 
-/// The migrations and preemptions that the balancer proposes in one round.
+/// The migrations and preemptions that the load balancer proposes in one planning round.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct BalancePlan {
     /// Planned migrations, most urgent first.
     pub migrations: Vec<PlannedMigration>,
-    /// Preemptions for pending tasks that no migration can make fit.
+    /// Preemptions for pending tasks for which no migration can free enough capacity.
     pub preemptions: Vec<Preemption>,
-    /// A sample of tasks that would benefit from a migration but are blocked. Only filled for user-triggered
-    /// plans.
+    /// A sample of tasks that would benefit from a migration but can't be migrated. Only filled for
+    /// user-triggered plans.
     pub blocked: Vec<BlockedTask>,
-    /// Projected load of each node that the plan affects.
+    /// Projected load of each node that the balancing plan affects.
     pub loads: BTreeMap<NodeName, NodeLoad>,
 }
 
-/// Plans one round of balancing.
+/// Plans one round of load balancing: which tasks to migrate or preempt.
 pub fn balance(state: &State, loads: &ClusterLoad, now_ms: u64, trigger: RebalanceTrigger) -> BalancePlan {
     run_passes(state, loads, now_ms, trigger).finish()
 }

@@ -1,7 +1,8 @@
 //! Queries about checkpoints: where their files belong, which can be restored, and whether a new one can be
 //! taken.
 //!
-//! An incremental checkpoint can be restored only together with its whole chain of bases.
+//! An incremental checkpoint can be restored only together with the whole chain of base checkpoints that it
+//! builds on.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -12,7 +13,8 @@ use dray_model::spec::NodeLossPolicy;
 use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Iterates over a checkpoint and then its chain of bases.
+/// Iterates over a checkpoint and then, if it is incremental, the chain of base checkpoints that it builds
+/// on.
 pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item = &'a Checkpoint> {
     let base = |one: &&'a Checkpoint| state.checkpoint(one.subject.base.as_ref()?);
     std::iter::successors(Some(first), base)
@@ -23,8 +25,8 @@ pub(crate) fn in_progress<'a>(state: &'a State, task: &TaskId) -> Option<&'a Che
     state.checkpoints().values().find(|c| c.phase == CheckpointPhase::Taking && c.subject.task == *task)
 }
 
-/// The nodes that should hold each checkpoint file: those assigned a share of it, and those restoring a task
-/// from it. Each also needs the checkpoint's bases.
+/// The nodes that should hold each checkpoint file: those chosen to keep a copy, and those restoring a task
+/// from it. Each also needs the base checkpoints that it builds on.
 pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
     let shares = state
         .checkpoints()
@@ -42,8 +44,9 @@ pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeS
     wanted
 }
 
-/// The checkpoint files that have more holders than needed, each with its desired holders. A file is omitted
-/// until all desired holders have it, because a released node deletes its copy, which might be the last.
+/// The checkpoint files that are on more nodes than needed, each with the nodes that should keep it. A file
+/// is omitted until all of those have it, because the other nodes then delete their copies, which might be
+/// the last.
 pub(crate) fn over_replicated(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
     let surplus = desired_holders(state).into_iter().filter(|(name, nodes)| {
         let holders = state.checkpoint(name).map(|checkpoint| &checkpoint.holders);
@@ -58,7 +61,8 @@ fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
     checkpoint.holders.iter().any(|name| state.is_ready(name))
 }
 
-/// Whether every file in the checkpoint's chain is on a ready node.
+/// Whether the files of the checkpoint, and of all base checkpoints that it builds on, are each on a ready
+/// node.
 pub(crate) fn is_available(state: &State, checkpoint: &Checkpoint) -> bool {
     chain(state, checkpoint).all(|one| has_holder(state, one))
 }
@@ -99,17 +103,17 @@ fn holders(checkpoint: &Checkpoint) -> String {
 /// What a task is started from when it is placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartSource<'a> {
-    /// The task's image.
+    /// Start the task from its container image.
     Image,
-    /// The task's image, because the desired checkpoint can't be used.
+    /// Start the task from its container image, because the desired checkpoint can't be used.
     ImageFallback {
         why: String,
     },
     Checkpoint(&'a Checkpoint),
 }
 
-/// Chooses what an unowned task starts from: the checkpoint that a user requested, its newest checkpoint if
-/// its node was lost and `onNodeLoss` is `restore`, or else its image.
+/// Chooses what a task that is being placed starts from: the checkpoint that a user requested, its newest
+/// checkpoint if its node was lost and `onNodeLoss` is `restore`, or else its container image.
 pub(crate) fn start_source<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);

@@ -1,5 +1,5 @@
-//! Encodes commands, results and the state as one version byte followed by JSON. No other module depends on
-//! the format.
+//! Encodes Raft commands, their results and the replicated state as one version byte followed by JSON. No
+//! other module depends on the format.
 
 use crate::command::{Command, Op};
 use crate::hash::digest;
@@ -9,11 +9,12 @@ use crate::state::{State, StateTables};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The encoding version. Increment it whenever the shape of encoded data changes. Adding an optional field
-/// that is omitted at its default value doesn't count as a change.
+/// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of encoded data
+/// changes. Adding an optional field that is omitted at its default value doesn't count as a change.
 pub const VERSION: u8 = 4;
 
-/// An error decoding a command, result or snapshot. In each variant, `what` names the expected value.
+/// An error decoding a Raft command, its result or a Raft snapshot. In each variant, `what` names the
+/// expected value.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("failed to decode {what}: input is empty")]
@@ -30,7 +31,7 @@ pub enum DecodeError {
     },
 }
 
-/// An error encoding a value. Always indicates a bug.
+/// An error serializing a Raft command, its result or the replicated state. Always indicates a bug.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to encode {what}")]
 pub struct EncodeError {
@@ -39,7 +40,7 @@ pub struct EncodeError {
     cause: serde_json::Error,
 }
 
-/// Encodes a command as a log entry, and verifies that it decodes again. An undecodable entry would stop
+/// Encodes a command as a Raft log entry, and verifies that it decodes again. An undecodable entry would stop
 /// every scheduler on every start.
 pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     let what = "a command";
@@ -50,46 +51,47 @@ pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     }
 }
 
-/// Decodes a command from a log entry.
+/// Decodes a command from a Raft log entry.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     decode("a command", bytes)
 }
 
 /// Encodes a command's result for the scheduler that forwarded the command.
 pub fn encode_result(result: &Result<Reply, Refusal>) -> Result<Vec<u8>, EncodeError> {
-    encode("an outcome", result)
+    encode("a command's result", result)
 }
 
 /// Decodes a command's result as received from the leader.
 pub fn decode_result(bytes: &[u8]) -> Result<Result<Reply, Refusal>, DecodeError> {
-    decode("an outcome", bytes)
+    decode("a command's result", bytes)
 }
 
-/// Encodes the whole replicated state as a snapshot.
+/// Encodes the whole replicated state as a Raft snapshot.
 pub fn encode_state(state: &State) -> Result<Vec<u8>, EncodeError> {
     encode_tables(state.tables())
 }
 
 pub(crate) fn encode_tables(tables: &StateTables) -> Result<Vec<u8>, EncodeError> {
-    encode("the state", tables)
+    encode("the replicated state", tables)
 }
 
-/// Decodes the replicated state from a snapshot.
+/// Decodes the replicated state from a Raft snapshot.
 pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
-    decode::<StateTables>("the state", bytes).map(State::from_tables)
+    decode::<StateTables>("the replicated state", bytes).map(State::from_tables)
 }
 
-/// The Dray release. A [`fingerprint`] is comparable only within one release, because another may encode the
-/// same state differently.
+/// This binary's release version. Hashes of the replicated state ([`fingerprint`]) are comparable only within
+/// one release, because another may encode the same state differently.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// A hash of the parts of the state that affect decisions. Human-readable messages are excluded.
+/// A hash of the parts of the replicated state that affect decisions, used to detect diverged schedulers.
+/// Human-readable messages are excluded.
 pub fn fingerprint(state: &State) -> Result<u64, EncodeError> {
     fingerprint_of(state.tables().clone())
 }
 
 pub(crate) fn fingerprint_of(tables: StateTables) -> Result<u64, EncodeError> {
-    encode("the state", &tables.without_messages()).map(|bytes| digest(&bytes))
+    encode("the replicated state", &tables.without_messages()).map(|bytes| digest(&bytes))
 }
 
 /// The digest of an operation's encoding, used to detect a request id that is reused for a different request.

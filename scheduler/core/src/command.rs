@@ -1,5 +1,5 @@
-//! The commands that change the cluster state. Each command is one log entry and contains everything needed
-//! to apply it, including the leader's time.
+//! The commands that change the cluster state. Each command is one Raft log entry and contains everything
+//! needed to apply it, including the leader's time.
 
 use crate::outcome::BlockedTask;
 use crate::version::ClusterVersion;
@@ -15,16 +15,17 @@ use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The initiator of a balancing plan.
+/// Who initiated a load balancing plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RebalanceTrigger {
-    /// The leader's balancer. Quiet hours apply, and nodes without recent usage metrics are skipped.
+    /// The leader's periodic balancing round. The configured quiet hours apply, and nodes without recent
+    /// usage metrics are skipped.
     Automatic,
-    /// A user, with the maximum number of migrations that they allow.
+    /// A user requested the rebalancing, and allows at most this many migrations.
     User(u32),
 }
 
-/// A request as it is replicated in the log.
+/// A request to change the cluster state, as it is replicated in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     /// The leader's time when it proposed the command, in Unix milliseconds.
@@ -101,7 +102,8 @@ pub enum Op {
     },
     /// Deletes a volume and its data.
     DeleteVolume { id: VolumeId },
-    /// Attaches a volume to a slot. The slot's current volume takes the attached volume's old name.
+    /// Attaches a volume to a task by renaming it. The task's current volume takes the attached volume's old
+    /// name.
     AttachVolume {
         id: VolumeId,
         /// The volume's new name.
@@ -111,16 +113,17 @@ pub enum Op {
     ImportVolume {
         /// The node that holds the volumes.
         node: NodeName,
-        /// Volumes of one slot. If a name is taken, all get the next free number.
+        /// The imported volumes, all of one task. If a name is taken, all get the next free numeric suffix,
+        /// as in `data.1`.
         volumes: Vec<ImportedVolume>,
     },
     /// Fails a task on a lost node over to its volume replica, regardless of replication lag.
     ForceFailover { task: TaskId },
-    /// Requests that an idle consistency group of volumes be moved to another node.
+    /// Requests that a task's volumes be moved together to another node while they are not in use.
     MoveVolume {
-        /// Any volume of the consistency group.
+        /// Any one of the task's volumes; all of them move together.
         id: VolumeId,
-        /// The destination. Passing the group's current node cancels a pending move.
+        /// The destination node. Passing the volumes' current node cancels a pending move.
         node: NodeName,
     },
     /// Records an event without changing anything else, such as an audit event for a user's access or a
@@ -147,22 +150,25 @@ pub enum Op {
         target: Option<NodeName>,
         /// Overrides for the workloads' migration policies.
         overrides: Box<MigrationOverrides>,
-        /// Human-readable reason, such as `user` or `drain of node-1`.
+        /// Human-readable reason for the migration, such as `user` or `drain of node-1`.
         reason: String,
-        /// Each task's target node if `target` is `None`; empty if some task has none. The proposer chooses
-        /// the nodes so that schedulers of different versions agree. `None` until the proposer has chosen.
+        /// Each task's target node if `target` is `None`; empty if some task has none. The scheduler that
+        /// proposes the command chooses the nodes, so that schedulers of different versions apply it
+        /// identically. `None` until it has chosen.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         chosen: Option<BTreeMap<TaskId, NodeName>>,
     },
-    /// Raises the cluster version by one.
+    /// Raises the cluster version (the version of the rules that all schedulers follow) by one.
     RaiseClusterVersion { to: ClusterVersion },
     /// A no-op that requires [`ClusterVersion::TEST_NEXT`]. Simulates an operation added by a later release.
     TestNextVersion,
-    /// Chooses the witness nodes that agents query when there is no leader.
+    /// Chooses the witness nodes, which agents query before renewing their own leases while there is no Raft
+    /// leader.
     ChooseWitnesses { members: BTreeSet<NodeName> },
-    /// Drops the witness sets older than one that all nodes have acknowledged.
+    /// Drops the sets of witness nodes (which agents query while there is no leader) that are older than a
+    /// set that all nodes have acknowledged.
     PruneWitnessSets {
-        /// Index of the log entry that chose the acknowledged witness set.
+        /// Index of the Raft log entry that chose the set of witness nodes that all nodes have acknowledged.
         since: u64,
     },
     /// Applies a batch of planned operations in order, skipping those that are refused.
@@ -173,19 +179,20 @@ pub enum Op {
         /// Delete the node even if it isn't lost yet, or still has tasks or volumes.
         force: bool,
     },
-    /// Removes a node that is both deleted and lost from the state.
+    /// Removes a node from the replicated state once a user has deleted it and it has been declared lost.
     RemoveNode { node: NodeName },
     /// Requests the migrations of a balancing plan, skipping those that are no longer possible.
     Rebalance {
         trigger: RebalanceTrigger,
-        /// The migrations that the proposer planned.
+        /// The migrations of the balancing plan, as chosen by the scheduler that proposed this command.
         chosen: Vec<PlannedMigration>,
     },
     /// Changes the balancer's settings. Fields that are `None` are left unchanged.
     ConfigureBalancer {
         mode: Option<BalancerMode>,
         eagerness: Option<u32>,
-        /// The quiet hours, as zero or one element. A nested `Option` wouldn't round-trip through JSON.
+        /// The new quiet hours, in which the balancer avoids non-urgent migrations, as a list of zero or one
+        /// element. A nested `Option` wouldn't round-trip through JSON.
         quiet_hours: Option<Vec<QuietHours>>,
     },
     /// Adds and removes taints of a node.
@@ -198,19 +205,20 @@ pub enum Op {
         /// Precondition: the workload's current etag must equal this value.
         etag: String,
         replicas: u32,
-        /// Human-readable reason, including the metrics.
+        /// Human-readable reason for scaling, including the CPU metrics.
         reason: String,
     },
-    /// Aborts an undecided migration and the rest of its group. The tasks stay on their source nodes.
+    /// Aborts a migration that hasn't committed yet, and the rest of its migration group. The tasks stay on
+    /// their source nodes.
     AbortMigration {
         id: MigrationId,
-        /// Human-readable reason.
+        /// Human-readable reason for aborting the migration.
         failure: String,
     },
-    /// Points an image reference at a digest, replacing any previous one. Proposed once a user's import is
-    /// stored on a node.
+    /// Points a container image reference at a digest, replacing any previous one. Proposed once a user's
+    /// import is stored on a node.
     ImportImage {
-        /// The node that holds the image.
+        /// The node that holds the imported container image.
         node: NodeName,
         /// The image name that workloads use.
         reference: String,
@@ -219,16 +227,17 @@ pub enum Op {
         /// Total size of the image's blobs.
         size_bytes: u64,
     },
-    /// Untags an image. Nodes remove its content once nothing uses it.
+    /// Untags a container image. Nodes remove its content once nothing uses it.
     DeleteImage { reference: String },
     /// Creates or updates a secret, and propagates changed values to the workloads that use them.
     PutSecret {
         id: SecretId,
-        /// The values, already encrypted by the proposer.
+        /// The secret's values, already encrypted by the scheduler that proposes this command.
         values: SealedValues,
         /// What to do if the secret already exists.
         mode: PutMode,
-        /// Workloads that get no new revision now, because the user is about to apply them.
+        /// Workloads that get no new revision for this secret change, because the user is about to apply
+        /// their manifests anyway.
         deferred: BTreeSet<WorkloadName>,
         /// The Compose project that owns the secret, if the secret is new.
         project: String,
@@ -242,7 +251,7 @@ pub enum Op {
         name: Option<CheckpointName>,
         /// Whether the task keeps running after the checkpoint. Otherwise it is stopped until it is restored.
         leave_running: bool,
-        /// The base for an incremental checkpoint.
+        /// The earlier checkpoint that an incremental checkpoint builds on.
         base: Option<CheckpointName>,
         origin: CheckpointOrigin,
     },
@@ -268,8 +277,8 @@ pub enum Op {
         needs: Box<Capabilities>,
     },
 
-    /// Starts an agent session and marks its node as ready. The session number is the entry's index, and is
-    /// returned in the reply.
+    /// Starts a node agent's session with the leader, and marks its node as ready. The session number is the
+    /// Raft log entry's index, and is returned in the reply.
     RegisterNode {
         name: NodeName,
         /// The node's description, as reported by its agent.
@@ -279,7 +288,7 @@ pub enum Op {
     /// session since.
     MarkNodeLost {
         node: NodeName,
-        /// The session whose heartbeats stopped.
+        /// The number of the agent's session whose heartbeats stopped.
         session: u64,
     },
     /// Records an agent's warnings as events of its node.
@@ -293,7 +302,7 @@ pub enum Op {
     /// Records that a node's heartbeats have stopped arriving, or have resumed.
     RecordSilence {
         node: NodeName,
-        /// The session that the heartbeats belong to.
+        /// The number of the agent's session that the heartbeats belong to.
         session: u64,
         /// Whether the heartbeats are missing.
         silent: bool,
@@ -301,13 +310,13 @@ pub enum Op {
     /// Applies a status report from a node's agent.
     Report {
         node: NodeName,
-        /// The session in which the agent sent the report.
+        /// The number of the session in which the agent sent this status report.
         session: u64,
         /// Status of the node's tasks that changed.
         tasks: Vec<TaskReport>,
         /// The node's progress in migrations.
         migrations: Vec<MigrationReport>,
-        /// Images that the node added or removed.
+        /// Container images that the node added or removed.
         images: Vec<ImageReport>,
         /// Changes to the node's checkpoints.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -315,10 +324,10 @@ pub enum Op {
         /// Whether `checkpoints` lists all checkpoint files on the node.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         all_checkpoints: bool,
-        /// The volume directories that the node has removed as assigned.
+        /// The volume directories that the node has removed at the scheduler's request.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         discarded_volumes: Vec<VolumeDir>,
-        /// Snapshots that the node's volume replicas have stored, and replication failures.
+        /// Volume snapshots that the node's volume replicas have stored, and replication failures.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         replicas: Vec<ReplicaReport>,
         /// Whether the node's disk is nearly full. `None` if unchanged.
@@ -326,39 +335,41 @@ pub enum Op {
         disk_pressure: Option<bool>,
     },
 
-    /// Creates the task for one slot of a workload.
+    /// Creates the task with the ordinal `slot` in a workload.
     CreateTask { workload: WorkloadName, slot: u32 },
-    /// Assigns an unowned task to a node, with a new epoch and the workload's current revision.
+    /// Assigns a task that no node owns to a node, with a new fencing epoch and the workload's current
+    /// revision.
     Place { task: TaskId, node: NodeName },
-    /// Starts replicating a consistency group of volumes to a node. A complete replica on another node is
-    /// retired.
+    /// Starts replicating a task's volumes to a node. A complete replica on another node is retired: it is
+    /// kept, without updates, until the new one is complete.
     StartReplication {
-        /// Any volume of the consistency group.
+        /// Any one of the task's volumes; all of them are replicated together.
         id: VolumeId,
         node: NodeName,
     },
-    /// Stops replicating a consistency group of volumes, and discards its replicas.
+    /// Stops replicating a task's volumes, and discards their replicas.
     StopReplication {
-        /// Any volume of the consistency group.
+        /// Any one of the task's volumes; all of them are replicated together.
         id: VolumeId,
     },
-    /// Records why the replica of a consistency group is lagging or missing.
+    /// Records why the replicas of a task's volumes are lagging or missing.
     RecordReplicationError {
-        /// Any volume of the consistency group.
+        /// Any one of the task's volumes; all of them are replicated together.
         id: VolumeId,
-        /// Human-readable reason.
+        /// Human-readable reason why the volume replicas are lagging or missing.
         reason: String,
     },
-    /// Promotes the in-sync replica of an idle consistency group to primary.
+    /// Promotes the in-sync replicas of a task's unused volumes to primary, which completes their move to
+    /// another node.
     PromoteReplica {
-        /// Any volume of the consistency group.
+        /// Any one of the task's volumes; all of their replicas are promoted together.
         id: VolumeId,
     },
     /// Fails a task over to its volume replicas because the primary's node is lost.
     FailOver { task: TaskId },
     /// Starts a queued migration and the rest of its group.
     ReserveMigration {
-        /// The migration, or the first member of a group.
+        /// The migration to start, or the first member of a migration group.
         id: MigrationId,
         /// Maximum number of concurrent migrations for each node involved.
         limits: BTreeMap<NodeName, u32>,
@@ -369,7 +380,7 @@ pub enum Op {
     },
     /// Freezes the tasks of a migration and its group although pre-copy didn't converge before the timeout.
     ForceMigration {
-        /// The migration, or any member of a group.
+        /// The migration to force, or any member of a migration group.
         id: MigrationId,
     },
     /// Records that a drain has no more tasks that it can migrate.
@@ -381,42 +392,45 @@ pub enum Op {
     /// Fails a checkpoint that has exceeded its deadline.
     FailCheckpoint {
         name: CheckpointName,
-        /// Human-readable reason.
+        /// Human-readable reason why the checkpoint failed.
         failure: String,
     },
-    /// Releases checkpoint files from nodes that no longer need to hold them. These nodes delete the files,
-    /// and stop counting as holders as of this entry.
+    /// Lets nodes delete the checkpoint files that they no longer need to hold. From this Raft log entry on,
+    /// they no longer count as having a copy.
     ReleaseFiles,
     /// Requests that a task's node stop it.
     StopTask { task: TaskId },
-    /// Removes an unowned task from the state.
+    /// Removes a task that no node owns from the replicated state.
     RemoveTask { task: TaskId },
-    /// Puts the cluster on hold, because a node has seen an entry that this log lacks.
+    /// Puts the cluster on hold, which blocks all changes, because a node has seen a Raft log entry that the
+    /// schedulers' log lacks.
     HoldCluster {
         node: NodeName,
-        /// The log position that the node has seen.
+        /// The latest Raft log position that the node has seen.
         seen: dray_model::LogPosition,
     },
-    /// Records volumes that exist on a node but not in the log, so that users can list, export, attach and
-    /// delete them.
+    /// Records volumes that exist on a node but not in the replicated state, so that users can list, export,
+    /// attach and delete them.
     RecordVolumes {
         node: NodeName,
-        /// The volumes, by directory.
+        /// The volumes found on the node, by directory.
         volumes: BTreeMap<VolumeDir, dray_model::volume::StoredVolume>,
     },
-    /// Ends a hold: the operator accepts the current log, which starts a new generation.
+    /// Resumes a cluster that is on hold because its Raft log lost entries: the operator accepts the current
+    /// log, which starts a new log generation.
     ResumeCluster,
     /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by
     /// [`crate::Replica`] itself.
     TakeSnapshot,
-    /// Makes every scheduler compare its snapshot with the leader's, and stop if they differ. Proposed by
-    /// [`crate::Replica`] itself.
+    /// Makes every scheduler compare the hash of its state snapshot with the leader's, and stop if they
+    /// differ. Proposed by [`crate::Replica`] itself.
     Compare {
-        /// The release that computed the digest. Schedulers of other releases skip the comparison.
+        /// The Dray release that computed the digest of the replicated state. Schedulers of other releases
+        /// skip the comparison.
         release: String,
-        /// The snapshot's log index.
+        /// The Raft log index at which the compared state snapshot was taken.
         index: u64,
-        /// The snapshot's digest.
+        /// The digest of the leader's state snapshot.
         digest: u64,
     },
     /// Completes a rolling update: all tasks of the workload run its current revision and are ready.
@@ -426,7 +440,7 @@ pub enum Op {
     FailUpdate {
         workload: WorkloadName,
         revision: u64,
-        /// The task failure. The proposer adds the task's last log lines.
+        /// The task failure that ended the update. The proposing scheduler adds the task's last log lines.
         failure: Box<TaskFailure>,
     },
     /// Starts a cron job's run that is due.
@@ -440,15 +454,15 @@ pub enum Op {
         workload: WorkloadName,
         /// The run's scheduled time, in Unix milliseconds.
         due_ms: u64,
-        /// Human-readable reason.
+        /// Human-readable reason for skipping the run.
         why: String,
     },
     /// Records that a job's run has finished.
     FinishRun {
         workload: WorkloadName,
-        /// The run's revision.
+        /// The workload revision that identifies the job run.
         revision: u64,
-        /// The failure, if the run failed. The proposer adds the task's last log lines.
+        /// The task failure, if the job run failed. The proposing scheduler adds the task's last log lines.
         failure: Option<Box<TaskFailure>>,
     },
     /// Removes a deleted workload that has no tasks left.
@@ -469,7 +483,7 @@ pub struct PlannedMigration {
 pub struct Preemption {
     /// The higher-priority task that needs the capacity.
     pub pending: TaskId,
-    /// The node that runs the victims.
+    /// The node that runs the tasks to preempt.
     pub node: NodeName,
     /// The tasks to stop.
     pub victims: Vec<TaskId>,
@@ -487,7 +501,8 @@ pub struct ImportedVolume {
 }
 
 impl Op {
-    /// The operation without the proposer's choices, so that retries of the same request compare equal.
+    /// The operation without the target nodes and migrations that the proposing scheduler chose, so that
+    /// retries of the same request compare equal.
     pub(crate) fn without_choices(&self) -> Op {
         let mut asked = self.clone();
         if let Op::CreateMigration { chosen, .. } = &mut asked {
@@ -501,7 +516,7 @@ impl Op {
 }
 
 impl Op {
-    /// The minimum cluster version at which this operation may be appended to the log.
+    /// The minimum cluster version at which this operation may be appended to the Raft log.
     pub fn min_version(&self) -> ClusterVersion {
         if matches!(self, Op::TestNextVersion) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }
     }

@@ -19,18 +19,19 @@ impl<'a> DisruptionBudgets<'a> {
         DisruptionBudgets { state, left: BTreeMap::new() }
     }
 
-    /// Consumes budget to disrupt a task. Returns `false` if the budget is exhausted.
+    /// Consumes one unit of the workload's disruption budget to disrupt a task. Returns `false` if the budget
+    /// is exhausted.
     pub(crate) fn take(&mut self, task: &'a Task) -> bool {
         self.left_for(task).is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
     }
 
-    /// Whether the budget allows disrupting a task.
+    /// Whether the workload's disruption budget allows disrupting a task.
     pub(crate) fn allows(&mut self, task: &'a Task) -> bool {
         self.left_for(task).is_none_or(|left| *left > 0)
     }
 
-    /// Returns the remaining budget of a task's workload. `None` if the task is already unavailable and so
-    /// needs no budget.
+    /// Returns the remaining disruption budget of a task's workload. `None` if the task is already
+    /// unavailable and so needs no budget.
     fn left_for(&mut self, task: &'a Task) -> Option<&mut u32> {
         let workload = self.state.workload(&task.id.workload).filter(|_| is_available(self.state, task))?;
         Some(self.left.entry(&workload.name).or_insert_with(|| remaining_budget(self.state, workload)))

@@ -1,6 +1,7 @@
 //! A hash that is the same in every process and release.
 
-/// The 64-bit FNV-1a hash of `bytes`. Detects diverged replicas, but is not cryptographically secure.
+/// The 64-bit FNV-1a hash of `bytes`. Good enough to detect schedulers whose replicated state has diverged,
+/// but not cryptographically secure.
 pub fn digest(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)

@@ -41,7 +41,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct HeartbeatTiming {
     /// Interval between an agent's heartbeats.
     pub heartbeat_ms: u64,
-    /// How long an agent may run leased tasks after sending a heartbeat that was acknowledged.
+    /// The lease duration: how long after sending an acknowledged heartbeat an agent may keep running tasks
+    /// that could be restarted elsewhere.
     pub lease_ms: u64,
     /// How long the leader waits for a heartbeat before it declares the node lost.
     pub loss_ms: u64,
@@ -69,22 +70,22 @@ pub struct LivenessTracker {
     sessions: BTreeMap<NodeName, Session>,
 }
 
-/// The leader's view of one agent session.
+/// The leader's heartbeat tracking for one node agent's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Session {
     number: u64,
-    /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't heard from the
-    /// session.
+    /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't had a heartbeat in
+    /// this agent session.
     since_ms: Option<u64>,
     last_heartbeat_ms: u64,
-    /// Generation of the assignment that the node has acknowledged.
+    /// Generation (Raft log index) of the latest assignment that the node has acknowledged.
     acked_generation: u64,
-    /// Whether the session was declared lost. Its heartbeats are then rejected.
+    /// Whether the node was declared lost in this agent session. The session's heartbeats are then rejected.
     lost: bool,
 }
 
-/// Counts for one witness set: the members that aren't deleted, and those of them in steady contact with the
-/// leader.
+/// Counts for one set of witness nodes (which agents query while there is no leader): the members that aren't
+/// deleted, and those of them in steady contact with the leader.
 #[derive(Debug, Clone, Copy)]
 struct WitnessCounts {
     total: usize,
@@ -96,17 +97,19 @@ struct WitnessCounts {
 pub enum HeartbeatAction {
     /// Acknowledge the heartbeat once leadership has been confirmed.
     Acknowledge,
-    /// Close the session. The node must register again.
+    /// Close the agent's session. The node must register again.
     Close,
 }
 
 impl LivenessTracker {
-    /// Creates the tracker of a newly elected leader. Times are milliseconds on the leader's monotonic clock.
+    /// Creates the node heartbeat tracker of a newly elected leader. Times are milliseconds on the leader's
+    /// monotonic clock.
     pub fn new(timing: HeartbeatTiming, elected_ms: u64) -> LivenessTracker {
         LivenessTracker { timing, elected_ms, sessions: BTreeMap::new() }
     }
 
-    /// Records the start of a session, after its registration has been applied.
+    /// Records the start of a node agent's session, after its registration has been applied from the Raft
+    /// log.
     pub fn registered(&mut self, node: &NodeName, number: u64, now_ms: u64) {
         let over = |old: &Session| old.number > number || (old.number == number && old.lost);
         if !self.sessions.get(node).is_some_and(over) {
@@ -121,8 +124,8 @@ impl LivenessTracker {
         }
     }
 
-    /// Records a heartbeat in a session that started under this leader. `acked_generation` is the generation of the
-    /// node's current assignment.
+    /// Records a node's heartbeat in an agent session that started under this leader. `acked_generation` is
+    /// the generation (Raft log index) of the node's current assignment.
     pub fn heartbeat(
         &mut self,
         node: &NodeName,
@@ -143,8 +146,9 @@ impl LivenessTracker {
         }
     }
 
-    /// Returns the commands that mark nodes as lost and update the witness set. Each is returned again until
-    /// the state reflects it, in case a proposal was dropped.
+    /// Returns the commands that mark nodes as lost and update the set of witness nodes (which agents query
+    /// while there is no leader). Each is returned again until the replicated state reflects it, in case a
+    /// Raft proposal was dropped.
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
         let seats: Vec<WitnessCounts> = state
@@ -162,8 +166,8 @@ impl LivenessTracker {
         verdicts
     }
 
-    /// Returns a node's session, tracking it if necessary. For a session that started under an earlier
-    /// leader, silence counts from this leader's election.
+    /// Returns the heartbeat record of a node's session, creating it if necessary. For a session that started
+    /// under an earlier leader, the time without heartbeats counts from this leader's election.
     fn ensure_session(&mut self, node: &NodeName, number: u64) -> Session {
         if let Some(known) = self.sessions.get(node) {
             return *known;
@@ -174,7 +178,8 @@ impl LivenessTracker {
         unseen
     }
 
-    /// Decides whether a session is lost. The decision is final.
+    /// Decides whether a node is lost because its heartbeats have stopped. The decision is final for the
+    /// agent's current session.
     fn check_lost(
         &mut self,
         state: &State,
@@ -194,8 +199,8 @@ impl LivenessTracker {
         lost
     }
 
-    /// Whether the leader is in contact with enough witnesses that the silent node can't renew its leases on
-    /// its own.
+    /// Whether the leader is in contact with enough witness nodes that the unresponsive node can't renew its
+    /// leases on its own. It could do so only if a majority of the witnesses reported no leader.
     fn reaches_enough_witnesses(&self, state: &State, silent: &Node, seats: &[WitnessCounts]) -> bool {
         let acked_generation = self.sessions.get(&silent.name).map_or(0, |session| session.acked_generation);
         let total = state.witnesses().known_at(acked_generation).count();
@@ -208,8 +213,8 @@ impl LivenessTracker {
         })
     }
 
-    /// Counts the witnesses that this leader is in contact with. Computed once for all silent nodes, of which
-    /// there may be thousands.
+    /// Counts the witness nodes (which agents query while there is no leader) that this leader is in contact
+    /// with. Computed once for all unresponsive nodes, of which there may be thousands.
     fn count_witnesses(&self, state: &State, witnesses: &BTreeSet<NodeName>, now_ms: u64) -> WitnessCounts {
         let is_on = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
         let total = witnesses.iter().filter(is_on).count();
@@ -227,8 +232,9 @@ impl LivenessTracker {
         })
     }
 
-    /// Returns the command that prunes older witness sets once all ready nodes have acknowledged a newer one.
-    /// A lost node receives the current set before it runs anything again.
+    /// Returns the command that drops older sets of witness nodes (which agents query while there is no
+    /// leader) once all ready nodes have acknowledged a newer one. A lost node receives the current set
+    /// before it runs anything again.
     fn prune_witness_sets(&self, state: &State) -> Option<Op> {
         state.witnesses().acknowledged_at(u64::MAX)?;
         let live = state.nodes().values().filter(|node| node.liveness == Liveness::Ready && !node.deleting);
@@ -247,8 +253,8 @@ impl LivenessTracker {
         ready.filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
     }
 
-    /// Returns the commands that mark nodes as silent or no longer silent. Users thus see a warning before a
-    /// node's lease expires and its tasks are frozen.
+    /// Returns the commands that mark nodes as silent (missing heartbeats) or no longer silent. Users thus
+    /// see a warning before a node's lease expires and its tasks are frozen.
     pub fn silence_changes(&self, state: &State, now_ms: u64) -> Vec<Op> {
         let change = |node: &Node| {
             let session = self.sessions.get(&node.name).filter(|session| !session.lost)?;
@@ -265,7 +271,8 @@ impl LivenessTracker {
         ready.filter_map(change).collect()
     }
 
-    /// Time since this leader last heard from a node. `None` if it never did, or if the session is lost.
+    /// Time since this leader last had a heartbeat from a node. `None` if it never did, or if it has declared
+    /// the node lost.
     pub fn age_ms(&self, node: &NodeName, now_ms: u64) -> Option<u64> {
         let heard = |session: &&Session| !session.lost && session.since_ms.is_some();
         let session = self.sessions.get(node).filter(heard)?;
@@ -273,7 +280,8 @@ impl LivenessTracker {
     }
 }
 
-/// Returns the command that replaces the witness set, if a better one exists.
+/// Returns the command that replaces the set of witness nodes (which agents query while there is no leader),
+/// if a better set exists.
 fn choose(state: &State) -> Option<Op> {
     witnesses::propose(state).map(|members| Op::ChooseWitnesses { members })
 }

@@ -14,15 +14,16 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{DemandSeries, SAMPLES, SATURATION_THRESHOLD, UNMET_DEMAND_FACTOR, millis};
 use std::collections::BTreeMap;
 
-/// Fraction of a node's capacity above which load has a cost.
+/// Fraction of a node's capacity above which its load counts as contention, and so has a cost for placement
+/// and balancing.
 pub const COST_KNEE: f32 = 0.8;
 /// Maximum fraction of the target node's memory that may be in use after a migration.
 const MEMORY_LIMIT: f32 = 0.95;
 /// Weight of a memory shortage relative to a CPU shortage. Memory weighs more because it leads to OOM kills.
 const MEMORY_WEIGHT: f32 = 4.0;
 
-/// Weight of each sample. The n-th most recent five-minute period weighs 1/n; within the first period, the
-/// last minute weighs most.
+/// Weight of each sample in a CPU demand history. The n-th most recent five-minute period weighs 1/n; within
+/// the first period, the last minute weighs most.
 const SAMPLE_WEIGHTS: DemandSeries = {
     let mut weights = [0.0; SAMPLES];
     (weights[0], weights[1], weights[2]) = (0.7, 0.15, 0.15);
@@ -82,28 +83,28 @@ pub struct NodeLoad {
 }
 
 impl NodeLoad {
-    /// Returns the load with a task's demand added.
+    /// Returns the node's load with a task's CPU and memory demand added.
     #[must_use]
     pub fn with(mut self, task: &Demand) -> NodeLoad {
         self.demand.add(task, 1.0);
         self
     }
 
-    /// Returns the load with a task's demand removed.
+    /// Returns the node's load with a task's CPU and memory demand removed.
     #[must_use]
     pub fn without(mut self, task: &Demand) -> NodeLoad {
         self.demand.add(task, -1.0);
         self
     }
 
-    /// Returns the contention cost of the load, in cores of unmet demand.
+    /// Returns the contention cost of the node's load, in cores of unmet demand.
     pub fn cost(&self) -> f32 {
         self.cost_above(COST_KNEE)
     }
 
-    /// Returns the cost that a task from `source` would add to this node. If the task would saturate this
-    /// node as much as `source`, the tasks here are assumed to have unmet demand too. Otherwise the task's
-    /// current node would always look worse, and the task would migrate back and forth.
+    /// Returns the contention cost that a task from the node `source` would add to this node. If the task
+    /// would saturate this node as much as `source`, the tasks here are assumed to have unmet demand too.
+    /// Otherwise the task's current node would always look worse, and the task would migrate back and forth.
     pub(crate) fn added_cost(&self, task: &Demand, source: &NodeLoad) -> f32 {
         let mut joined = self.with(task);
         for (at, own) in self.demand.cpu.into_iter().enumerate() {
@@ -119,7 +120,8 @@ impl NodeLoad {
         joined.cost() - self.cost()
     }
 
-    /// Returns the cost relative to a custom knee. A knee below [`COST_KNEE`] leaves a safety margin.
+    /// Returns the node's contention cost, counting the load above the fraction `knee` of its capacity. A
+    /// value below [`COST_KNEE`] leaves a safety margin.
     pub(crate) fn cost_above(&self, knee: f32) -> f32 {
         let cpu = self
             .demand
@@ -130,7 +132,8 @@ impl NodeLoad {
         self.cores * (cpu.sum::<f32>() + MEMORY_WEIGHT * excess(self.memory_share(), knee))
     }
 
-    /// Returns the cost that the CPU demand of the last 30 seconds would have if it were sustained.
+    /// Returns the contention cost that the node's CPU demand of the last 30 seconds would have if it were
+    /// sustained.
     pub(crate) fn current_cpu_cost(&self) -> f32 {
         self.cores * excess(self.cpu_share(), COST_KNEE)
     }
@@ -161,7 +164,8 @@ impl NodeLoad {
     }
 }
 
-/// Returns the cost of one utilization sample, as a fraction of the node's capacity.
+/// Returns the contention cost of one utilization sample `share` above the threshold `knee`, as a fraction of
+/// the node's capacity.
 fn excess(share: f32, knee: f32) -> f32 {
     (share - knee).max(0.0).powi(2) / (2.0 * (1.0 - COST_KNEE))
 }
@@ -181,7 +185,7 @@ pub struct ClusterLoad {
     pub nodes: BTreeMap<NodeName, NodeLoad>,
     /// Load of each measured, running task on those nodes, sorted by task ID.
     pub tasks: Vec<(TaskId, TaskLoad)>,
-    /// The newest migration that these loads account for.
+    /// The newest migration that these node loads account for.
     pub last_migration: Option<MigrationId>,
 }
 

@@ -1,7 +1,9 @@
-//! Migration groups and their concurrency limits. A single migration is treated as a group of one.
+//! Migration groups (migrations that are frozen and committed together) and their concurrency limits. A
+//! single migration is treated as a group of one.
 //!
-//! A group counts once against the limit of each of its nodes and each link between them, however many tasks
-//! it has. Its members are frozen together, so they can't wait for each other's turn.
+//! A group counts once against the limit of each of its nodes and each source-target pair of nodes (a
+//! *link*), however many tasks it has. Its members are frozen together, so they can't wait for each other's
+//! turn.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -11,7 +13,7 @@ use dray_model::spec::OnTimeout;
 use dray_model::{Liveness, Migration, MigrationPhase, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Prefix of the reason of a migration that a drain requested.
+/// Prefix of a migration's `reason` text that marks it as requested by a node drain.
 pub(crate) const DRAIN_REASON_PREFIX: &str = "drain of ";
 
 /// All members of a migration's group, including the migration itself.
@@ -34,7 +36,7 @@ fn group_key(migration: &Migration) -> GroupKey {
     migration.group.map_or(GroupKey::Single(migration.id), GroupKey::Group)
 }
 
-/// All undecided migration groups, oldest first.
+/// All migration groups that are neither committed nor aborted yet, oldest first.
 pub(crate) fn undecided(state: &State) -> Vec<Vec<&Migration>> {
     let mut found: BTreeMap<GroupKey, Vec<&Migration>> = BTreeMap::new();
     for migration in state.migrations().values().filter(|m| m.is_undecided()) {
@@ -72,13 +74,13 @@ fn scopes_of(migration: &Migration) -> [LimitScope<'_>; 3] {
     ]
 }
 
-/// The nodes and links whose limits a migration group counts against.
+/// The nodes and node pairs whose concurrent migration limits a migration group counts against.
 pub(crate) fn limit_scopes<'a>(members: impl IntoIterator<Item = &'a Migration>) -> BTreeSet<LimitScope<'a>> {
     members.into_iter().flat_map(scopes_of).collect()
 }
 
-/// The number of migration groups in progress on each node and link. A committed migration with a lost target
-/// doesn't count, because the target may never come back to finish it.
+/// The number of migration groups in progress on each node and between each pair of nodes. A committed
+/// migration with a lost target node doesn't count, because the target may never come back to finish it.
 pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
     let is_lost = |node: &NodeName| state.node(node).is_none_or(|node| node.liveness == Liveness::Lost);
     let rests = |m: &Migration| !m.is_undecided() && is_lost(&m.target);
@@ -94,8 +96,8 @@ pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
     count
 }
 
-/// Whether a migration group is queued, its targets are schedulable, and all its nodes and links are below
-/// their limits.
+/// Whether a migration group is queued, its target nodes are schedulable, and all its nodes and node pairs
+/// are below their limits of concurrent migrations.
 pub(crate) fn can_start(state: &State, members: &[Migration], limit: impl Fn(LimitScope<'_>) -> u32) -> bool {
     let busy = in_progress(state);
     let place = |site: LimitScope<'_>| busy.get(&site).copied().unwrap_or(0) < limit(site);

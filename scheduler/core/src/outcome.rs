@@ -12,40 +12,40 @@ use std::collections::BTreeSet;
 pub struct Outcome {
     /// The reply to the caller. A refused command has changed nothing.
     pub result: Result<Reply, Refusal>,
-    /// The objects that were written or removed, in order and without duplicates. An object that is missing
-    /// from the state was removed.
+    /// The cluster objects (workloads, tasks, nodes and so on) that the command wrote or removed, in order
+    /// and without duplicates. One that is missing from the replicated state was removed.
     pub changes: Vec<Change>,
-    /// The nodes whose assignments may have changed.
+    /// The nodes whose assignments (what they must run and know) may have changed.
     pub affected: AffectedNodes,
 }
 
-/// The nodes whose assignments a log entry may have changed. For all other nodes, only the generation and the
-/// lists of image holders can differ.
+/// The nodes whose assignments (what they must run and know) a Raft log entry may have changed. For all other
+/// nodes, only the assignment's generation and its lists of nodes to fetch container images from can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AffectedNodes {
-    /// Whether all nodes are affected.
+    /// Whether every node's assignment may have changed.
     pub all: bool,
-    /// Individually affected nodes.
+    /// The individual nodes whose assignments may have changed.
     pub nodes: BTreeSet<NodeName>,
-    /// Whether checkpoint assignments may have changed; see [`crate::assignment::CheckpointAssignments`] for the affected
-    /// nodes.
+    /// Whether the checkpoints that nodes must take or keep may have changed; see
+    /// [`crate::assignment::CheckpointAssignments`] for the affected nodes.
     pub checkpoints: bool,
 }
 
 impl AffectedNodes {
-    /// Marks all nodes as affected.
+    /// Marks every node's assignment as possibly changed.
     pub fn all() -> AffectedNodes {
         AffectedNodes { all: true, nodes: BTreeSet::new(), checkpoints: true }
     }
 
-    /// Adds the nodes affected by another log entry.
+    /// Adds the nodes whose assignments another Raft log entry may have changed.
     pub fn merge(&mut self, other: AffectedNodes) {
         self.all |= other.all;
         self.checkpoints |= other.checkpoints;
         self.nodes.extend(other.nodes);
     }
 
-    /// Whether no node is affected.
+    /// Whether no node's assignment can have changed.
     pub fn is_empty(&self) -> bool {
         *self == AffectedNodes::default()
     }
@@ -71,7 +71,7 @@ pub enum Reply {
         /// The effects on the workloads that use the secret, one sentence each.
         effects: Vec<String>,
     },
-    /// An agent session was started.
+    /// A node agent's session with the leader was started.
     Session {
         /// The session number, which the agent includes in its reports.
         session: u64,
@@ -83,7 +83,7 @@ pub enum Reply {
     },
     /// A batch of operations was applied.
     Batch {
-        /// Number of operations that weren't refused.
+        /// Number of operations in the batch that weren't refused.
         done: u32,
     },
     /// A checkpoint was started or imported.
@@ -104,21 +104,21 @@ pub enum WorkloadChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedTask {
     pub task: TaskId,
-    /// Human-readable reason.
+    /// Human-readable reason why the task can't be migrated.
     pub reason: String,
 }
 
-/// An object that a command wrote or removed.
+/// A cluster object, such as a workload or a node, that a command wrote or removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Change {
     Workload(WorkloadName),
     Task(TaskId),
     Node(NodeName),
     Migration(MigrationId),
-    /// An image, by reference.
+    /// A container image, by reference.
     Image(String),
     Checkpoint(CheckpointName),
     Volume(VolumeId),
-    /// An event, by its sequence number.
+    /// A cluster event, by its sequence number.
     Event(u64),
 }

@@ -47,13 +47,14 @@ pub struct TaskRequirements {
     pub amounts: ResourceAmounts,
     /// Labels that the node must have.
     pub selector: Labels,
-    /// Set if the task arrives by live migration or is restored from a checkpoint.
+    /// What the node needs to restore the task's processes. Set if the task arrives by live migration or is
+    /// restored from a checkpoint.
     pub restore: Option<RestoreRequirements>,
     /// The node that the task is migrating from.
     pub source_node: Option<NodeName>,
     /// Nodes that haven't finished cleaning up after an earlier migration of the task.
     pub leftovers: Vec<(NodeName, MigrationId)>,
-    /// The only node where the task can start, if it is pinned.
+    /// The only node where the task can start, if its volumes or its daemon workload pin it to one.
     pub pinned: Option<PinnedNode>,
     /// Host directories that the node must offer.
     pub host_paths: Vec<String>,
@@ -64,7 +65,7 @@ pub struct TaskRequirements {
     pub topology_spread: Vec<TopologySpread>,
     /// Taints that the task tolerates.
     pub tolerations: BTreeSet<String>,
-    /// Counted resources that the task reserves on the node.
+    /// Counted resources, such as `gpu`, that the task reserves on the node.
     pub counted: CountedResources,
 }
 
@@ -116,8 +117,8 @@ impl TaskRequirements {
         TaskRequirements { firewall, ..TaskRequirements::of_template(&spec.template) }
     }
 
-    /// Returns the requirements for starting a specific task, from its image or from a checkpoint. A
-    /// checkpoint includes the task's volumes.
+    /// Returns the node requirements for starting a specific task, from its container image or from a
+    /// checkpoint. A checkpoint includes the task's volumes.
     pub(crate) fn to_start(
         state: &State,
         task: &TaskId,
@@ -204,7 +205,8 @@ fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
     state.migrations().values().filter(left).map(|m| (m.source.clone(), m.id)).collect()
 }
 
-/// The part of [`Constraints::check`] that depends on other tasks only through the node's `free` resources.
+/// Checks whether a node can run a task, given the node's `free` resources. This is the part of
+/// [`Constraints::check`] that doesn't depend on which other tasks run there.
 fn feasible_with(
     needs: &TaskRequirements,
     node: &Node,
@@ -327,8 +329,8 @@ pub(crate) fn check_capacity(needs: ResourceAmounts, free: ResourceAmounts) -> R
 }
 
 impl VolumeGroup<'_> {
-    /// Whether a node meets the placement constraints of the group's task, such as labels, taints and host
-    /// paths.
+    /// Whether a node meets the placement constraints of the task that owns these volumes, such as labels,
+    /// taints and host paths.
     pub(crate) fn suits(&self, node: &Node) -> bool {
         self.spec().is_none_or(|spec| check_node_matches(&TaskRequirements::of_spec(spec), node).is_ok())
     }

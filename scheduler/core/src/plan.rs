@@ -1,7 +1,8 @@
 //! The reconciliation planner: computes the commands that bring the actual state closer to the desired state.
 //!
-//! [`plan`] is pure. The leader proposes the steps in order and plans again once they are applied, until the
-//! plan is empty. `apply` rejects a step that has become stale, which is harmless.
+//! [`plan`] is pure. The leader proposes the steps to Raft in order and plans again once they are applied,
+//! until the plan is empty. The state machine's `apply` rejects a step that has become stale, which is
+//! harmless.
 
 mod checkpoints;
 mod deadlines;
@@ -25,10 +26,11 @@ use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Limits and leader-local inputs for the planner.
+/// Settings of the reconciliation planner: limits, and inputs that only the Raft leader has, such as measured
+/// load.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PlannerConfig {
-    /// Maximum number of steps in one plan.
+    /// Maximum number of commands that one reconciliation pass may produce.
     pub steps_max: usize,
     /// Maximum number of concurrent migrations for one node's drain.
     pub migrations_per_drain: usize,
@@ -46,7 +48,7 @@ pub struct PlannerConfig {
     /// Nodes whose heartbeats the leader is currently missing. A new task waits if its best node is one of
     /// them.
     pub silent: BTreeSet<NodeName>,
-    /// Cluster load as of the last balancing round.
+    /// Measured node and task load, as of the load balancer's last run.
     pub loads: Arc<ClusterLoad>,
     /// How long a node may be lost before its volumes fail over to their replicas and the replicas it holds
     /// are recreated elsewhere.
@@ -71,7 +73,7 @@ impl Default for PlannerConfig {
 }
 
 impl PlannerConfig {
-    /// Returns the limit on concurrent migrations for a node or link.
+    /// Returns the limit on concurrent migrations for a node or a pair of nodes.
     fn limit(&self, site: LimitScope<'_>) -> u32 {
         match site {
             LimitScope::Node(node) => {
@@ -82,20 +84,20 @@ impl PlannerConfig {
     }
 }
 
-/// An ordered list of commands to propose, each with its reason.
+/// The result of a reconciliation pass: an ordered list of commands to propose to Raft, each with its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Steps in the order in which they must be proposed.
+    /// The planned commands, in the order in which they must be proposed to Raft.
     pub steps: Vec<PlanStep>,
-    /// Tasks that already have a step in this plan.
+    /// Tasks for which this reconciliation pass has already planned a command.
     tasks: BTreeSet<TaskId>,
-    /// Workloads whose rolling update this plan marks as failed. A rollback changes the template that later
-    /// steps would be based on.
+    /// Workloads whose rolling update this plan marks as failed. Their tasks get no further steps in this
+    /// plan, because a rollback changes the template that those steps would be based on.
     failed_updates: BTreeSet<WorkloadName>,
     steps_max: usize,
 }
 
-/// One planned command and its reason.
+/// A command that the reconciliation planner wants to propose to Raft, and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlanStep {
     pub op: Op,
@@ -104,7 +106,7 @@ pub struct PlanStep {
 }
 
 impl Plan {
-    /// Whether there is nothing to do.
+    /// Whether the reconciliation plan has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
@@ -121,8 +123,8 @@ impl Plan {
         }
     }
 
-    /// Adds a step for a task, unless the plan already has one: the first planner to decide about a task
-    /// wins.
+    /// Adds a step for a task, unless the plan already has one for it: the first planning stage to decide
+    /// about a task wins.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
         if !self.failed_updates.contains(&task.workload) && self.tasks.insert(task.clone()) {
             self.push(op, reason);

@@ -1,5 +1,5 @@
-//! Reasons for refusing a command. `apply` decides them identically on every scheduler. Their messages are
-//! shown to users, and their variant names are the API's error reasons.
+//! Reasons why the Raft state machine refuses a command. `apply` decides them identically on every scheduler.
+//! Their messages are shown to users, and their variant names are the API's error reasons.
 
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
@@ -10,12 +10,14 @@ use dray_model::task::TaskPhase;
 use dray_model::validate::Violation;
 use serde::{Deserialize, Serialize};
 
-/// The reason a command was refused. A refused command doesn't change the state.
+/// The reason why the Raft state machine refused a command. A refused command doesn't change the cluster
+/// state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("workload {name} not found")]
     UnknownWorkload { name: WorkloadName },
-    /// The log has lost entries, and no operator has resumed the cluster yet.
+    /// Changes are blocked because the Raft log has lost entries, and no operator has resumed the cluster
+    /// yet.
     #[error(
         "the cluster is on hold because nodes have seen a newer log than the schedulers have: changes are refused, but \
          tasks keep running; run `clusterctl cluster status` for recovery steps"
@@ -49,13 +51,14 @@ pub enum Refusal {
         "workload {name} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry"
     )]
     EtagMismatch { name: WorkloadName, given: String, current: String },
-    /// Every earlier revision either failed or has the same template as the current one.
+    /// A rollback is impossible: every earlier revision of the workload either failed or has the same
+    /// template as the current one.
     #[error(
         "workload {name} has no earlier revision to roll back to: each one failed or equals the current one; see \
          `clusterctl rollout history {name}`"
     )]
     NothingToUndo { name: WorkloadName },
-    /// The scheduler has already rolled back the failed update.
+    /// The scheduler has already rolled back the workload's failed rolling update.
     #[error(
         "the last update of workload {name} failed and was already rolled back to revision {to}; use \
          `clusterctl rollout undo {name} --to REVISION` to roll back further"
@@ -127,7 +130,7 @@ pub enum Refusal {
     #[error("no target node is available for task {task}: {tally}")]
     NoTarget {
         task: TaskId,
-        /// The number of nodes filtered out for each reason, as text.
+        /// The number of nodes that were ruled out as migration targets for each reason, as text.
         tally: String,
     },
     /// The migration is already committed or aborted.
@@ -146,7 +149,7 @@ pub enum Refusal {
     /// The task's node is lost or has no working CRIU.
     #[error("can't checkpoint task {task} on {node}: {problem}")]
     CannotCheckpoint { task: TaskId, node: NodeName, problem: PlacementBlocker },
-    /// The base of an incremental checkpoint must belong to the same task.
+    /// The checkpoint that an incremental checkpoint builds on must belong to the same task.
     #[error(
         "checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task {task}"
     )]
@@ -162,11 +165,11 @@ pub enum Refusal {
     /// The checkpoint is still in progress or has failed.
     #[error("checkpoint {name} is not ready: {why}")]
     CheckpointNotReady { name: CheckpointName, why: String },
-    /// No ready node holds the file of the checkpoint, or of one of its bases.
+    /// No ready node holds the file of the checkpoint, or of an earlier checkpoint that it builds on.
     #[error("checkpoint {name} or one of its bases is not available on any ready node: {nodes}")]
     CheckpointUnavailable {
         name: CheckpointName,
-        /// Text that names the nodes that held the missing file.
+        /// Text that names the nodes that held the missing checkpoint file.
         nodes: String,
     },
     /// The checkpoint's original task no longer exists, or its template has changed.
@@ -176,11 +179,11 @@ pub enum Refusal {
     CannotRestoreInPlace { name: CheckpointName, task: TaskId, why: String },
     #[error("image {reference} not found")]
     UnknownImage { reference: String },
-    /// A workload, revision or checkpoint still needs the image.
+    /// The container image can't be deleted: a workload, revision or checkpoint still needs it.
     #[error("image {reference} is in use by {user}")]
     ImageInUse {
         reference: String,
-        /// The first object that uses the image, such as `workload/redis`.
+        /// The first API object that uses the container image, such as `workload/redis`.
         user: String,
     },
     /// A checkpoint can't be deleted while a task is being restored from it.
@@ -190,7 +193,7 @@ pub enum Refusal {
     UnknownVolume { id: VolumeId },
     #[error("volume {id} is on lost node {node}; retry when the node is ready again")]
     VolumeNodeLost { id: VolumeId, node: NodeName },
-    /// A failover that a user requested isn't possible.
+    /// A failover to a task's volume replicas, which a user requested, isn't possible.
     #[error("can't fail over task {task}: {why}")]
     NoFailover { task: TaskId, why: String },
     /// A volume can't be attached or moved as requested.
@@ -203,7 +206,8 @@ pub enum Refusal {
     /// A task may still write to the volume.
     #[error("volume {id} is in use by task {task}; scale its workload down or delete the workload first")]
     VolumeInUse { id: VolumeId, task: TaskId },
-    /// The attach target must be a slot's volume name, not the name of a detached volume.
+    /// A volume can be attached only under the name of a task's volume, such as `db-0/data`, not under the
+    /// name of a detached volume.
     #[error(
         "can't attach a volume as {id}; the target must be the name of a task's volume, such as db-0/data"
     )]
@@ -216,10 +220,10 @@ pub enum Refusal {
         id: VolumeId,
         node: NodeName,
         other: Box<VolumeId>,
-        /// The node that holds `other`.
+        /// The node that holds the same task's `other` volume.
         there: NodeName,
     },
-    /// A ready node can't be deleted without force, because its machine may still be running.
+    /// A ready node can't be deleted without `--force`, because its machine may still be running.
     #[error(
         "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` if the machine is off"
     )]
@@ -243,7 +247,7 @@ pub enum Refusal {
     /// The command belongs to an agent session that was declared lost or replaced by a newer one.
     #[error("session {session} of node {node} has expired; the agent must register again")]
     SessionExpired { node: NodeName, session: u64 },
-    /// The state changed between planning the command and applying it.
+    /// The cluster state changed between planning the command and applying it from the Raft log.
     #[error("stale command, its precondition no longer holds: {what}")]
     Stale {
         /// The precondition that held when the command was planned.
@@ -254,15 +258,16 @@ pub enum Refusal {
 /// The category of a [`Refusal`], which determines the gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// The request is invalid regardless of the state: `INVALID_ARGUMENT`.
+    /// The request is invalid regardless of the cluster state: gRPC `INVALID_ARGUMENT`.
     Invalid,
-    /// The object doesn't exist: `NOT_FOUND`.
+    /// The workload, task or other API object doesn't exist: gRPC `NOT_FOUND`.
     NotFound,
-    /// The state has to change first: `FAILED_PRECONDITION`.
+    /// The request can't succeed until the cluster state changes: gRPC `FAILED_PRECONDITION`.
     Precondition,
-    /// A concurrent change; the caller should re-read and retry: `ABORTED`.
+    /// The request conflicts with a concurrent change, so the caller should re-read and retry: gRPC
+    /// `ABORTED`.
     Conflict,
-    /// A resource is used up: `RESOURCE_EXHAUSTED`.
+    /// A resource, such as IP addresses, is used up: gRPC `RESOURCE_EXHAUSTED`.
     Exhausted,
 }
 
@@ -336,7 +341,7 @@ fn word(phase: MigrationPhase) -> String {
     format!("{phase:?}").to_lowercase()
 }
 
-/// The reason a node is filtered out as the place, migration target or migration source of a task.
+/// The reason why a node can't run a task, or can't be the target or source of its migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PlacementBlocker {
     /// The leader has declared the node lost.
@@ -386,13 +391,13 @@ pub enum PlacementBlocker {
         /// The missing label, as `key=value`.
         label: String,
     },
-    /// The node still has leftovers from an earlier migration of the task.
+    /// The node hasn't finished cleaning up after an earlier migration of the same task.
     #[error("node has not finished cleaning up migration {migration}")]
     Leftover { migration: MigrationId },
     /// The node holds the task's volumes, but is lost.
     #[error("node holds volume {volume} but is lost")]
     VolumeLost { volume: Box<VolumeId>, node: NodeName },
-    /// The task is a daemon task whose slot is assigned to another node.
+    /// The task belongs to a daemon workload (like a DaemonSet) and is bound to another node.
     #[error("the daemon task is bound to {node}")]
     BoundToOtherNode { node: NodeName },
     /// The node doesn't allow containers to mount a host path that the task needs.
@@ -401,7 +406,7 @@ pub enum PlacementBlocker {
     /// The node can't enforce network policies.
     #[error("node has no firewall, which `allowFrom` and `egress` require")]
     NoFirewall,
-    /// The task mounts a host path whose contents may differ between source and target.
+    /// The task mounts a host path whose contents may differ between the migration's source and target nodes.
     #[error(
         "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"
     )]
@@ -411,16 +416,18 @@ pub enum PlacementBlocker {
     VolumeOnOtherNode { volume: Box<VolumeId>, node: NodeName },
     #[error("node has no working CRIU")]
     NoCriu,
-    /// The node's CRIU may not understand images written by the source's newer CRIU.
+    /// The target node's CRIU may not understand the CRIU images written by the source node's newer CRIU.
     #[error("node's CRIU {has} is older than the source's {needs}")]
     OlderCriu { has: String, needs: String },
-    /// The node lacks CPU features of the source, which the application may have detected at startup.
+    /// The target node lacks CPU features of the migration's source node, which the application may have
+    /// detected at startup.
     #[error("node lacks CPU features of the source: {lacks}")]
     CpuFeatures {
-        /// The first of the missing features.
+        /// The first few CPU features that the node lacks, separated by commas.
         lacks: String,
     },
-    /// Pre-copy was requested, but source and target share no dirty page tracking mechanism.
+    /// Pre-copy migration was requested, but the source and target nodes share no dirty page tracking
+    /// mechanism.
     #[error("node and source have no dirty page tracking method in common, which `mode: precopy` requires")]
     NoDirtyTracking,
     #[error("insufficient cpu (needs {needs}, {free} free)")]
@@ -438,7 +445,7 @@ pub enum PlacementBlocker {
 }
 
 impl PlacementBlocker {
-    /// The free amount of the insufficient resource, or zero if the blocker isn't about a resource.
+    /// If the node was rejected for lack of a resource, returns how much of it is free. Otherwise zero.
     pub fn free(&self) -> u64 {
         match self {
             PlacementBlocker::Cpu { free, .. } => free.0,

@@ -1,10 +1,10 @@
 //! A Raft voter: the Raft node and the state machine that its log drives.
 //!
-//! Sans-I/O. The inputs are [`Replica::tick`], [`Replica::step`], [`Replica::propose`] and
-//! [`Replica::read_index`]. After any number of them, the host calls [`Replica::ready`] until it returns
-//! `None`, and performs each [`Effects`] in order: **persist, then send, then respond**. Only a leader's
-//! early messages may be sent before persisting. The replica's state already includes the effects, so it must
-//! not be read until the host has persisted them.
+//! Sans-I/O: the caller (the host) does all disk and network I/O. The inputs are [`Replica::tick`],
+//! [`Replica::step`], [`Replica::propose`] and [`Replica::read_index`]. After any number of them, the host
+//! calls [`Replica::ready`] until it returns `None`, and performs each [`Effects`] in order: **persist, then
+//! send, then respond**. Only a leader's early messages may be sent before persisting. The replica's state
+//! already includes the effects, so it must not be read until the host has persisted them.
 //!
 //! Membership is fixed and stored in the log: [`Replica::bootstrap`] persists an initial snapshot with the
 //! cluster id and all voters. Until then a replica neither campaigns nor responds, so one that has lost its
@@ -49,34 +49,38 @@ pub struct Replica {
     state: State,
     config: ReplicaConfig,
     tickets: u64,
-    /// The term and ticket of each pending proposal, by log index.
+    /// The Raft term and the caller's request handle of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
-    /// Reads that Raft has confirmed at an index that isn't applied yet.
+    /// Linearizable reads that Raft has confirmed, each waiting for its log index to be applied.
     confirmed: Vec<(Ticket, u64)>,
-    /// Reads that haven't been served yet.
+    /// Linearizable read requests that haven't been answered yet.
     reads: Vec<Ticket>,
-    /// Index and fingerprint of this replica's latest snapshot.
+    /// Log index and state hash of this scheduler's latest Raft snapshot.
     digest: Option<(u64, u64)>,
-    /// Whether a comparison of the latest snapshot has yet to be proposed.
+    /// Whether the leader has yet to propose that all schedulers compare the state hash of the latest Raft
+    /// snapshot.
     compare: bool,
-    /// Index and fingerprint of the leader's snapshot, to compare once this replica's own is serialized.
+    /// Log index and state hash of the leader's Raft snapshot, to check for divergence once this scheduler's
+    /// own snapshot is serialized.
     expected: Option<(u64, u64)>,
-    /// Whether a snapshot is being serialized.
+    /// Whether a Raft snapshot is being serialized in the background.
     drafting: bool,
-    /// A finished snapshot that the host has yet to persist.
+    /// A serialized Raft snapshot that has yet to be handed to the caller for writing to disk.
     compacted: Option<Persist>,
-    /// Ticks since the oldest applied entry that no state comparison covers, or `None` if there is no such
-    /// entry.
+    /// Raft ticks since the oldest log entry that was applied after the schedulers last compared their state
+    /// hashes, or `None` if there is no such entry.
     uncompared_ticks: Option<usize>,
-    /// Log positions received from other voters that this log doesn't contain, by voter id.
+    /// Raft log positions that other voters reported but this voter's log doesn't contain, which means that
+    /// the logs have forked. By voter id.
     disputed: BTreeMap<u64, LogPosition>,
-    /// A fatal error detected in a message. The next [`Replica::ready`] returns it.
+    /// A fatal error detected while checking an incoming Raft message. The next [`Replica::ready`] returns
+    /// it.
     fatal: Option<FatalError>,
     logger: slog::Logger,
 }
 
 impl Replica {
-    /// Creates a replica from its persisted data, which is empty on the first start.
+    /// Creates a Raft replica from its persisted data, which is empty on the first start.
     pub fn new(
         config: ReplicaConfig,
         stored: Recovered,
@@ -118,12 +122,12 @@ impl Replica {
         })
     }
 
-    /// Bootstraps an empty replica as a voter of a new cluster. Idempotent. The change is persisted with the
-    /// next effects.
+    /// Bootstraps an empty Raft replica as a voter of a new cluster. Idempotent. The change is persisted with
+    /// the next [`Effects`] that [`Replica::ready`] returns.
     ///
     /// # Errors
-    /// The replica already belongs to another cluster, or `founding` doesn't list this process and its
-    /// voters. Nothing is changed.
+    /// The replica already belongs to another cluster, or `members` doesn't list this process and its voters.
+    /// Nothing is changed.
     pub fn bootstrap(&mut self, members: &BootstrapMembers) -> Result<(), StartError> {
         let cluster = members.cluster();
         if let Some(own) = self.cluster() {
@@ -153,7 +157,7 @@ impl Replica {
         self.state.identity().cluster()
     }
 
-    /// The replicated state as of the last locally applied entry.
+    /// The replicated cluster state as of the last locally applied Raft log entry.
     pub fn state(&self) -> &State {
         &self.state
     }
@@ -168,13 +172,13 @@ impl Replica {
         self.raw.raft.term
     }
 
-    /// The leader's id, if this voter knows it.
+    /// The Raft leader's id, if this voter knows it.
     pub fn leader(&self) -> Option<u64> {
         Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID)
     }
 
-    /// Whether this voter is the leader and has applied all entries committed in earlier terms. Only then may
-    /// it plan and serve requests.
+    /// Whether this voter is the Raft leader and has applied all log entries committed in earlier terms. Only
+    /// then may it make scheduling decisions and serve requests.
     pub fn is_active_leader(&self) -> bool {
         let applied = self.raw.store().term_of(self.state.applied());
         self.raw.raft.state == StateRole::Leader && applied == Some(self.raw.raft.term)
@@ -193,7 +197,7 @@ impl Replica {
         enforce_timeout(&mut self.raw, self.config.seed);
     }
 
-    /// Processes a message from another voter.
+    /// Processes a Raft message from another voter.
     ///
     /// # Errors
     /// The message is malformed, misdirected or rejected by Raft. Nothing is changed.
@@ -219,8 +223,8 @@ impl Replica {
         Ok(stepped?)
     }
 
-    /// Checks a message's log position against the local log, and returns whether to pass the message to
-    /// Raft.
+    /// Checks the sender's log position in a Raft message against the local log, to detect forked or lost
+    /// history. Returns whether to pass the message to Raft.
     fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
         let own =
             OwnLog { identity: self.state.identity(), term: self.term(), last_index: self.last_entry().1 };
@@ -233,7 +237,8 @@ impl Replica {
         false
     }
 
-    /// Appends a command to the log. The result is returned under the ticket in later [`Effects`].
+    /// Proposes a command for the Raft log. Returns a ticket, which identifies the command's result in a
+    /// later [`Effects`].
     ///
     /// # Errors
     /// The proposal was rejected. Nothing is changed.
@@ -252,8 +257,8 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// Proposes a command to Raft, tagging the entry with this leadership's id (see
-    /// [`LogPosition::leadership`]).
+    /// Proposes a command to Raft, tagging the log entry with an id that is unique to this leader and term
+    /// (see [`LogPosition::leadership`]).
     fn append(&mut self, command: &Command) -> Result<(), SubmitError> {
         let leadership = mix(self.config.nonce ^ mix(self.term()));
         let bytes = codec::encode_command(command)?;
@@ -275,18 +280,20 @@ impl Replica {
         self.raw.transfer_leader(to);
     }
 
-    /// Reports that a message to a voter couldn't be sent.
+    /// Tells Raft that a message to voter `id` couldn't be sent.
     pub fn unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
 
-    /// Reports whether a snapshot was delivered. Until this is called, Raft sends that voter no more entries.
+    /// Tells Raft whether a Raft snapshot was delivered to voter `to`. Until this is called, Raft sends that
+    /// voter no more log entries.
     pub fn snapshot_sent(&mut self, to: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to, status);
     }
 
-    /// Returns the effects that the host must perform now, or `None` if there are none.
+    /// Returns the Raft work that the caller must perform now (disk writes, messages and responses), or
+    /// `None` if there is none.
     ///
     /// # Errors
     /// Any error is fatal: the process must stop.
@@ -312,8 +319,8 @@ impl Replica {
         Ok(if idle { None } else { Some(effects) })
     }
 
-    /// Processes one raft-rs `Ready`. Entries are reported to Raft as persisted here, which is safe because
-    /// the host persists them before any of these effects become visible.
+    /// Processes one raft-rs `Ready`. Log entries are reported to Raft as persisted before they are on disk.
+    /// That is safe because the caller writes them before it makes any other result of this call visible.
     fn process_ready(&mut self, effects: &mut Effects) -> Result<(), FatalError> {
         let mut ready = self.raw.ready();
         effects.early = self.envelopes(&ready.take_messages());
@@ -390,7 +397,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Responds to the local proposal at this entry's index, if there is one.
+    /// Responds to the proposal that this scheduler made at this Raft log entry's index, if there is one.
     fn respond(
         &mut self,
         entry: &Entry,
@@ -404,7 +411,7 @@ impl Replica {
         }
     }
 
-    /// Replaces the local state and log with a snapshot from the leader.
+    /// Replaces the local cluster state and Raft log with a Raft snapshot from the leader.
     fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), FatalError> {
         let state = codec::decode_state(&snapshot.data)?;
         if let Err(LogMismatch::Behind { seen }) =
@@ -422,14 +429,16 @@ impl Replica {
         Ok(())
     }
 
-    /// The number of entries between snapshots. It is the same on all replicas so that they can compare
-    /// snapshots, and grows with the task count so that serialization doesn't dominate.
+    /// The number of log entries between Raft snapshots. It is the same on all schedulers so that they can
+    /// compare snapshots, and grows with the task count so that serializing snapshots doesn't dominate their
+    /// work.
     fn snapshot_every(&self) -> u64 {
         let every = self.config.snapshot_every;
         every * (self.state.tasks().len() as u64 / every).max(1).next_power_of_two()
     }
 
-    /// Installs a serialized [`SnapshotDraft`] and compacts the log. Call [`Replica::ready`] next.
+    /// Installs a Raft snapshot serialized from a [`SnapshotDraft`], and compacts the Raft log. Call
+    /// [`Replica::ready`] next.
     ///
     /// # Errors
     /// The snapshot differs from the leader's: the process must stop.
@@ -449,8 +458,8 @@ impl Replica {
         self.check_expected()
     }
 
-    /// On the leader, proposes that all replicas compare the latest snapshot. A lost proposal isn't retried,
-    /// because the next snapshot is compared anyway.
+    /// On the leader, proposes that all schedulers compare the state hash of the latest Raft snapshot, to
+    /// detect divergence. A lost proposal isn't retried, because the next snapshot is compared anyway.
     fn propose_comparison(&mut self) {
         if std::mem::take(&mut self.compare)
             && self.is_active_leader()
@@ -474,7 +483,8 @@ impl Replica {
         self.check_expected()
     }
 
-    /// Compares the latest local snapshot with the leader's, once both fingerprints are known.
+    /// Checks that the latest local Raft snapshot has the same state hash as the leader's, once both hashes
+    /// are known.
     fn check_expected(&self) -> Result<(), FatalError> {
         match (self.expected, self.digest) {
             (Some((index, leaders)), Some((own_index, own))) if index == own_index && leaders != own => {

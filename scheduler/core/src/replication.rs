@@ -1,8 +1,8 @@
 //! Read-only queries about consistency groups of volumes and their replicas. The planner makes the
 //! replication decisions, and `apply` changes the state.
 //!
-//! The volumes of a slot form one group, as do volumes that were detached together. A group is snapshotted
-//! atomically, replicated to one node, and failed over or moved as a whole.
+//! The volumes of a slot (a task name such as `db-0`) form one group, as do volumes that were detached
+//! together. A group is snapshotted atomically, replicated to one node, and failed over or moved as a whole.
 //!
 //! ```text
 //! no replica -> being created -> complete, lagging <-> in sync (no task writes) -> becomes the primary (drain, move)
@@ -26,18 +26,18 @@ pub struct VolumeGroup<'a> {
     volumes: Vec<&'a Volume>,
 }
 
-/// Why a slot can't automatically fail over to its volume replica.
+/// Why a task can't automatically fail over to the replica of its volumes on another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverBlocker {
-    /// The primary's node isn't lost.
+    /// The node that holds the volumes' primary copy isn't lost.
     PrimaryReady(NodeName),
-    /// No node has a consistent snapshot of all volumes in the group.
+    /// No node has replicas of all of the task's volumes from the same point in time.
     NoCompleteReplica,
-    /// The replica's node is lost, too.
+    /// The node that holds the volume replica is lost, like the primary's node.
     ReplicaLost(NodeName),
     /// The replication lag exceeds the workload's `maxLag`.
     TooFarBehind {
-        /// The replica's node.
+        /// The node that holds the lagging volume replica.
         node: NodeName,
         /// The period of writes that a failover would lose.
         lag: Duration,
@@ -46,7 +46,8 @@ pub enum FailoverBlocker {
 }
 
 impl<'a> VolumeGroup<'a> {
-    /// The group of a volume that is in the state.
+    /// The volume group (the volumes that are replicated and moved together) of `volume`, which must exist in
+    /// `state`.
     pub fn of(state: &'a State, volume: &'a Volume) -> VolumeGroup<'a> {
         let is_member =
             |other: &&Volume| other.id.number() == volume.id.number() && other.node == volume.node;
@@ -56,17 +57,17 @@ impl<'a> VolumeGroup<'a> {
         }
     }
 
-    /// The group that a slot's task uses, if the slot has volumes.
+    /// The group of volumes that the task named `slot` uses, if it has volumes.
     pub fn of_slot(state: &'a State, slot: &TaskId) -> Option<VolumeGroup<'a>> {
         state.volumes().of_slot(slot).next().map(|volume| VolumeGroup::of(state, volume))
     }
 
-    /// Every group in the cluster.
+    /// Every volume group (volumes that are replicated and moved together) in the cluster.
     pub fn all(state: &'a State) -> impl Iterator<Item = VolumeGroup<'a>> {
         VolumeGroup::among(state, state.volumes().records().values())
     }
 
-    /// The groups whose primary is on a node.
+    /// The volume groups whose primary copy is on `node`.
     pub fn on_node(state: &'a State, node: &NodeName) -> impl Iterator<Item = VolumeGroup<'a>> + use<'a> {
         VolumeGroup::among(state, state.volumes().on_node(node))
     }
@@ -80,17 +81,18 @@ impl<'a> VolumeGroup<'a> {
         })
     }
 
-    /// The group's volumes, ordered by name.
+    /// The volumes in this volume group, ordered by name.
     pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> + '_ {
         self.volumes.iter().copied()
     }
 
-    /// The volume that represents the group in commands.
+    /// The volume group's first volume, whose id stands for the whole group in Raft commands.
     pub fn first(&self) -> &'a Volume {
         self.volumes[0]
     }
 
-    /// Clones the group's volumes, so that the caller can modify the state.
+    /// Clones the volume group's records, so that the caller can modify the cluster state without borrowing
+    /// it.
     pub(crate) fn to_vec(&self) -> Vec<Volume> {
         self.volumes().cloned().collect()
     }
@@ -108,8 +110,8 @@ impl<'a> VolumeGroup<'a> {
         self.volumes().any(|volume| volume.replicas().next().is_some())
     }
 
-    /// The first volume's replica within a consistent snapshot of the whole group, if there is such a
-    /// snapshot.
+    /// Finds a complete replica of the volume group: one node has copies of all its volumes from the same
+    /// point in time. Returns the first volume's copy.
     pub fn complete_replica(&self) -> Option<&'a VolumeReplica> {
         let is_complete = |replica: &&VolumeReplica| {
             replica.at_ms.is_some() && self.volumes().all(|volume| counterpart(volume, replica).is_some())
@@ -117,13 +119,14 @@ impl<'a> VolumeGroup<'a> {
         self.first().replicas().find(is_complete)
     }
 
-    /// Whether the replica has every write to every volume in the group.
+    /// Whether every volume in the volume group has a replica, on the same node, that lacks no writes.
     pub fn is_in_sync(&self) -> bool {
         let in_sync = |volume: &Volume| volume.replica.as_ref().is_some_and(|copy| copy.in_sync);
         self.replica_node().is_some() && self.volumes().all(in_sync)
     }
 
-    /// Whether the volumes can't be written until a task is placed on them again.
+    /// Whether no task can currently write to the volume group, so that its data stays unchanged until a task
+    /// is placed again.
     pub fn is_idle(&self) -> bool {
         let (state, slot) = (self.state, &self.first().id.task);
         let is_carried = !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
@@ -133,57 +136,59 @@ impl<'a> VolumeGroup<'a> {
         })
     }
 
-    /// The replication policy of the group's workload.
+    /// The volume replication policy of the workload that uses this volume group.
     pub fn policy(&self) -> Option<ReplicationPolicy> {
         self.spec()?.template.replication()
     }
 
-    /// The spec of the workload that uses the group.
+    /// The spec of the workload that uses this volume group.
     pub(crate) fn spec(&self) -> Option<&'a WorkloadSpec> {
         let id = &self.first().id;
         self.state.workload(&id.task.workload).filter(|_| !id.is_detached()).map(|workload| &workload.spec)
     }
 
-    /// The node that a user has requested the group be moved to.
+    /// The node that a user has asked to move this volume group to.
     pub fn destination(&self) -> Option<&'a NodeName> {
         self.volumes().find_map(|volume| volume.destination.as_ref())
     }
 
-    /// Whether the group has to leave its node. A daemon's volumes stay with their task.
+    /// Whether the volume group has to leave its node, because of a drain or a user's request. A drain
+    /// doesn't move a daemon workload's volumes.
     pub fn must_leave(&self) -> bool {
         let is_drained = self.state.node(&self.first().node).is_some_and(|node| node.draining);
         let is_daemon = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
         (is_drained && !is_daemon) || self.destination().is_some()
     }
 
-    /// The additional disk capacity that a node needs for the group's replica, beyond the volume replicas it
-    /// already holds.
+    /// The additional disk capacity that a node needs to hold a replica of this volume group, beyond the
+    /// volume replicas it already holds.
     pub(crate) fn bytes_needed_on(&self, node: &NodeName) -> u64 {
         let missing = self.volumes().filter(|volume| volume.replicas().all(|replica| replica.node != *node));
         missing.map(|volume| volume.reserved_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Whether a node has the disk capacity for a replica. False for the replica's own node if the volumes have outgrown it.
+    /// Whether a node has the disk capacity for a replica of this volume group. False even for the node that
+    /// already holds the replica, if the volumes have outgrown its disk.
     pub(crate) fn fits(&self, node: &Node) -> bool {
         let needed = self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
         needed <= node.info.allocatable().disk_bytes
     }
 
-    /// Whether the group may be moved to a node.
+    /// Whether this volume group may be moved to `node`.
     pub(crate) fn may_move_to(&self, node: &Node) -> bool {
         let is_wanted = self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
         is_wanted && node.is_schedulable() && node.name != self.first().node && self.fits(node)
     }
 
-    /// The replication lag: the period of writes that a replica lacks, if the task could write until
-    /// `until_ms`.
+    /// The replication lag: the period of writes that a volume replica lacks, assuming that the task wrote to
+    /// the primary until `until_ms`.
     pub fn lag(replica: &VolumeReplica, until_ms: u64) -> Duration {
         let lag_ms = if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
-    /// Returns the replica that the group's task can fail over to automatically, or the reason why there is
-    /// none.
+    /// Returns the volume replica that this volume group's task can fail over to automatically, or the reason
+    /// why there is none.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
         let primary = &self.first().node;
         let lost = self.state.node(primary).filter(|node| node.liveness == Liveness::Lost);
@@ -199,7 +204,8 @@ impl<'a> VolumeGroup<'a> {
     }
 }
 
-/// A volume's replica that is on the same node and from the same snapshot as `other`.
+/// A volume's replica that is on the same node and from the same point in time as `other`, a replica of
+/// another volume in its group.
 pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeReplica) -> Option<&'v VolumeReplica> {
     volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
 }
@@ -219,7 +225,7 @@ impl fmt::Display for FailoverBlocker {
 }
 
 impl State {
-    /// Whether a slot whose volumes are on a lost node can fail over, because another node has a recent
+    /// Whether a task whose volumes are on a lost node can fail over, because another node has a recent
     /// replica of all of them.
     pub(crate) fn can_fail_over(&self, slot: &TaskId) -> bool {
         VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())

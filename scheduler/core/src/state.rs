@@ -1,8 +1,8 @@
 //! The replicated cluster state, and the indexes derived from it.
 //!
 //! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the indexes
-//! consistent and records the change for watchers. A snapshot contains only the [`StateTables`]; the indexes are
-//! rebuilt on load.
+//! consistent and records the change for watchers. A Raft snapshot contains only the [`StateTables`]; the
+//! indexes are rebuilt on load.
 
 mod addresses;
 mod comparable;
@@ -50,7 +50,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use usage::AllocationIndex;
 
-/// The persistent part of the state, which is stored in a Raft snapshot.
+/// The persistent part of the cluster state, which is stored in a Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StateTables {
     pub(crate) level: ClusterVersion,
@@ -59,13 +59,13 @@ pub struct StateTables {
     pub(crate) identity: ClusterIdentity,
     pub(crate) addresses: AddressPool,
     pub(crate) workloads: BTreeMap<WorkloadName, Workload>,
-    /// Templates of the current revision, of revisions that tasks still run, and of the revision history.
-    /// Images are pinned by digest.
+    /// Each workload's task templates by revision: the current one, those that tasks still run, and the
+    /// revision history. Container images are pinned by digest.
     pub(crate) templates: BTreeMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) grants: EpochGrants,
     pub(crate) nodes: BTreeMap<NodeName, Node>,
-    /// Each node's session ID: the log index of its latest registration.
+    /// Each node's session ID: the Raft log index of its agent's latest registration.
     pub(crate) sessions: BTreeMap<NodeName, u64>,
     pub(crate) migrations: Migrations,
     pub(crate) images: BTreeMap<String, Image>,
@@ -75,7 +75,7 @@ pub struct StateTables {
     pub(crate) balancer: BalancerSettings,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: AddressPool,
-    /// Secrets of all kinds, keyed by `KIND/NAME`.
+    /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
     pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) events: EventLog,
     pub(crate) requests: ReplyCache,
@@ -154,12 +154,12 @@ impl State {
         &self.tables
     }
 
-    /// Returns the index of the last applied log entry.
+    /// Returns the index of the last applied Raft log entry.
     pub fn applied(&self) -> u64 {
         self.tables.applied
     }
 
-    /// Returns the cluster version, which determines how commands are applied.
+    /// Returns the cluster version: the version of the rules by which all schedulers apply Raft commands.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.tables.level
     }
@@ -174,17 +174,20 @@ impl State {
         self.with_affinity.iter().filter_map(|name| self.workload(name))
     }
 
-    /// Returns the witness nodes, which agents consult when there is no leader.
+    /// Returns the witness nodes, which a node agent asks before it renews its own tasks' leases while there
+    /// is no Raft leader.
     pub fn witnesses(&self) -> &WitnessSets {
         &self.tables.witness_sets
     }
 
-    /// Returns the latest leader timestamp of any applied command, in Unix milliseconds. Never decreases.
+    /// Returns the state machine's clock: the latest timestamp that a leader put on any applied Raft command,
+    /// in Unix milliseconds. Never decreases.
     pub fn clock_ms(&self) -> u64 {
         self.tables.clock_ms
     }
 
-    /// Returns the cluster's identity, including whether the cluster is on hold.
+    /// Returns the cluster's ID and Raft log history, including whether changes are on hold because the log
+    /// has lost entries.
     pub fn identity(&self) -> &ClusterIdentity {
         &self.tables.identity
     }
@@ -215,7 +218,7 @@ impl State {
         self.tables.tasks.get(id)
     }
 
-    /// Returns a workload's tasks, ordered by slot.
+    /// Returns a workload's tasks, ordered by slot (replica ordinal).
     pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
         let from = TaskId { workload: name.clone(), slot: 0 };
         let to = TaskId { workload: name.clone(), slot: u32::MAX };
@@ -234,14 +237,16 @@ impl State {
         tasks.filter_map(|task| Some((task, task.restore.as_ref()?)))
     }
 
-    /// Whether an undecided migration may still change the task's owner node.
+    /// Whether the task has a migration that is neither committed nor aborted yet, and so may still change
+    /// which node owns the task.
     pub fn is_fenced(&self, task: &Task) -> bool {
         task.migration.and_then(|id| self.migration(id)).is_some_and(Migration::is_undecided)
     }
 
-    /// Whether no node may run the task, so that it can be placed. That is the case if the task was never
-    /// placed, its owner reported it stopped, or its owner is lost and its lease has expired. A fenced task
-    /// is never vacant, because its migration target may be about to own it.
+    /// Whether no node has the right to run the task, so that it can be placed. That is the case if the task
+    /// was never placed, its node reported it stopped, or its node is lost and its lease has expired. It is
+    /// never the case while the task's migration is neither committed nor aborted, because the target node
+    /// may be about to own it.
     pub fn is_vacant(&self, task: &Task) -> bool {
         let Some(owner) = &task.node else { return true };
         let ended = task.observed.phase == TaskPhase::Stopped;
@@ -266,12 +271,13 @@ impl State {
         self.workload(&task.id.workload).is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
     }
 
-    /// Whether a slot is one of its workload's desired slots.
+    /// Whether the task's workload wants a task with this slot (replica ordinal), meaning that it isn't
+    /// surplus.
     pub(crate) fn is_wanted(&self, slot: &TaskId) -> bool {
         self.workload(&slot.workload).is_some_and(|workload| workload.wants(slot.slot))
     }
 
-    /// Whether a task is pending: its slot is desired, but no node may run it yet.
+    /// Whether a task is pending: its workload wants it to run, but no node has the right to run it yet.
     pub fn is_waiting(&self, task: &Task) -> bool {
         self.is_wanted(&task.id) && self.is_vacant(task) && !self.is_done(task)
     }
@@ -286,7 +292,8 @@ impl State {
         node.deleting && node.liveness == Liveness::Lost && !self.migrations().values().any(open)
     }
 
-    /// Returns each task's fencing epoch and node loss policy.
+    /// Returns each task's fencing epoch (a token that changes whenever a node gets the right to run the
+    /// task) and node loss policy.
     pub fn epoch_grants(&self) -> &EpochGrants {
         &self.tables.grants
     }
@@ -299,7 +306,7 @@ impl State {
         self.tables.nodes.get(name)
     }
 
-    /// Returns the ID of a node's latest session.
+    /// Returns the ID of a node agent's latest session: the Raft log index of its registration.
     pub fn session(&self, name: &NodeName) -> Option<u64> {
         self.tables.sessions.get(name).copied()
     }
@@ -338,7 +345,7 @@ impl State {
         self.tables.migrations.records().get(&id)
     }
 
-    /// Returns the migrations of a migration group, ordered by ID.
+    /// Returns the members of a migration group (migrations that commit or abort together), ordered by ID.
     pub fn group(&self, group: GroupId) -> impl Iterator<Item = &Migration> {
         self.migrations().values().filter(move |migration| migration.group == Some(group))
     }
@@ -348,12 +355,12 @@ impl State {
         self.tables.migrations.is_cleaned(id)
     }
 
-    /// Returns the cluster's images, keyed by reference.
+    /// Returns the cluster's container images, keyed by reference.
     pub fn images(&self) -> &BTreeMap<String, Image> {
         &self.tables.images
     }
 
-    /// Returns all checkpoints, including deleted ones that are still the base of others.
+    /// Returns all checkpoints, including deleted ones that incremental checkpoints still build on.
     pub fn checkpoints(&self) -> &BTreeMap<CheckpointName, Checkpoint> {
         &self.tables.checkpoints
     }
@@ -371,7 +378,8 @@ impl State {
         self.tables.volumes.records().get(id)
     }
 
-    /// Returns the volumes that migrate with a task: all volumes of its slot, if its template declares any.
+    /// Returns the volumes that migrate with a task: all volumes under the task's name, if its template
+    /// declares any.
     pub(crate) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.tables.carried_volumes(id)
     }
@@ -381,8 +389,8 @@ impl State {
         self.node(node).is_some_and(|node| node.liveness == Liveness::Ready)
     }
 
-    /// Returns the task that uses a volume: the task in the volume's slot, as long as the slot is desired or
-    /// a node may run the task. A pending task counts too, because it relies on the data.
+    /// Returns the task that uses a volume: the task that the volume is named after, as long as its workload
+    /// wants that task or a node may still run it. A pending task counts too, because it relies on the data.
     pub fn user_of_volume<'v>(&self, volume: &'v Volume) -> Option<&'v TaskId> {
         let slot = &volume.id.task;
         let wanted = self.is_wanted(slot);
@@ -395,7 +403,8 @@ impl State {
         self.keepers.of_checkpoint(checkpoint)
     }
 
-    /// Returns the nodes designated to store an image for redundancy, whether or not their tasks need it.
+    /// Returns the nodes designated to store a container image for redundancy, whether or not their tasks
+    /// need it.
     pub(crate) fn image_keepers(&self, image: &Image) -> &[NodeName] {
         self.keepers.of_image(&image.reference)
     }
@@ -415,7 +424,8 @@ impl State {
         self.desired_tasks_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
     }
 
-    /// Returns a workload's tasks in desired slots, excluding surplus tasks.
+    /// Returns the tasks that a workload wants to keep, excluding surplus tasks such as those left by a
+    /// scale-down.
     pub(crate) fn desired_tasks_of<'a>(
         &'a self,
         workload: &'a Workload,

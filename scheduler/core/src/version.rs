@@ -11,13 +11,14 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The version of the rules for applying log entries. A higher version includes everything in lower ones.
+/// The cluster version: the version of the rules by which all schedulers apply Raft log entries. A higher
+/// version includes everything in lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterVersion(u32);
 
 impl ClusterVersion {
-    /// The version at which every cluster starts.
+    /// The cluster version at which every new cluster starts.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
     /// The highest cluster version that this release supports.
     pub const LATEST: ClusterVersion = ClusterVersion::FIRST;
@@ -29,7 +30,7 @@ impl ClusterVersion {
         ClusterVersion(number)
     }
 
-    /// The version as a number, for the wire and for display.
+    /// The cluster version as a number, for the wire and for display.
     pub fn number(self) -> u32 {
         self.0
     }

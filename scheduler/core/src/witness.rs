@@ -1,4 +1,5 @@
-//! Witness nodes, which agents query when there is no leader.
+//! Witness nodes, which a node agent queries before it renews its own tasks' leases while there is no Raft
+//! leader.
 //!
 //! An agent that has lost contact with the leader asks other nodes whether they have too, before its lease
 //! expires (see [`crate::liveness`] for the safety argument). Asking all nodes would cost O(n²) messages in a
@@ -11,45 +12,50 @@ use dray_model::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Size of the witness set, if the cluster has that many nodes. Large enough that a majority of witnesses
-/// fails only if a large part of the cluster does.
+/// Number of witness nodes (the nodes that an agent queries when it can't reach the Raft leader), if the
+/// cluster has that many. Large enough that a majority of witnesses fails only if a large part of the cluster
+/// does.
 pub const WITNESS_COUNT: usize = 15;
 
-/// Maximum number of older witness sets kept. No new set is chosen while this limit is reached.
+/// Maximum number of superseded sets of witness nodes kept for agents that may still use them. No new set is
+/// chosen while this limit is reached.
 const OLD_WITNESS_SETS_MAX: usize = 8;
 
-/// The current witness set, and older sets that some node may still use.
+/// The current set of witness nodes (which an agent queries when it can't reach the Raft leader), and older
+/// sets that some agent may still use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WitnessSets {
-    /// Witness sets, keyed by the index of the log entry that chose them.
+    /// Sets of witness nodes, keyed by the index of the Raft log entry that chose them.
     by_entry: BTreeMap<u64, BTreeSet<NodeName>>,
 }
 
 impl WitnessSets {
-    /// The members of the current witness set.
+    /// The current witness nodes, which an agent queries when it can't reach the Raft leader.
     pub fn current(&self) -> impl Iterator<Item = &NodeName> {
         self.by_entry.values().next_back().into_iter().flatten()
     }
 
-    /// Index of the log entry that chose the current witness set.
+    /// Index of the Raft log entry that chose the current set of witness nodes.
     pub fn since(&self) -> u64 {
         self.by_entry.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// Whether a node is in the current witness set.
+    /// Whether a node is currently a witness: one of those that an agent queries when it can't reach the Raft
+    /// leader.
     pub fn contains(&self, node: &NodeName) -> bool {
         self.by_entry.values().next_back().is_some_and(|members| members.contains(node))
     }
 
-    /// The witness sets that a node may be using if it has acknowledged the assignment of this generation.
+    /// The sets of witness nodes that an agent may be using, if the last assignment that it acknowledged is
+    /// from Raft log index `generation`.
     pub fn known_at(&self, generation: u64) -> impl Iterator<Item = &BTreeSet<NodeName>> {
         let first = self.by_entry.range(..=generation).next_back().map_or(0, |(since, _)| *since);
         self.by_entry.range(first..).map(|(_, members)| members)
     }
 
-    /// Index of the newest witness set known to all nodes with an assignment of this generation or later.
-    /// `None` if there are no older sets to prune.
+    /// The Raft log index of the newest set of witness nodes that every agent knows, if all have an
+    /// assignment from log index `generation` or later. `None` if there are no older sets to prune.
     pub(crate) fn acknowledged_at(&self, generation: u64) -> Option<u64> {
         let known = self.by_entry.range(..=generation).next_back().map(|(since, _)| *since);
         known.filter(|since| self.by_entry.keys().next() != Some(since))

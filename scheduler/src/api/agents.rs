@@ -1,4 +1,4 @@
-//! Finds the agent that runs a task, and relays that agent's responses.
+//! Finds the node agent that runs a task, and forwards that agent's responses to the API client.
 
 use super::Api;
 use super::error::{refusal_status, relayed};
@@ -48,12 +48,12 @@ impl AgentConnection {
         ContainersClient::new(self.channel.clone()).max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
     }
 
-    /// Unwraps the agent's response, prefixing any error with the node name.
+    /// Extracts the message from a node agent's gRPC response, prefixing any error with the node name.
     pub(super) fn unwrap_response<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, Status> {
         answer.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
-    /// Relays the agent's response stream to the API client.
+    /// Forwards a node agent's gRPC response stream to the API client.
     pub(super) fn relay<T: Send + 'static>(
         &self,
         answer: Result<Response<Streaming<T>>, Status>,

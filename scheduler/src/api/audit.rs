@@ -28,7 +28,7 @@ impl<B, S: Service<http::Request<B>>> Service<http::Request<B>> for PerUser<S> {
     type Error = S::Error;
     type Future = S::Future;
 
-    /// Always ready, like the servers that tonic generates.
+    /// Reports that this gRPC service is always ready for a request, like the servers that tonic generates.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }

@@ -128,8 +128,8 @@ impl Balancer for Api {
     }
 }
 
-/// Renders a balance plan. Leaves `migrations` empty, because migrations get their names only when they are
-/// created.
+/// Converts the load balancer's plan to an API response. Leaves the response's `migrations` empty, because
+/// migrations get their names only when they are created.
 fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::RebalanceResponse {
     let shares = |load: &NodeLoad| wire::LoadShares {
         cpu_permille: millis(load.cpu_share()),

@@ -162,7 +162,7 @@ impl Api {
     }
 }
 
-/// The watch source for checkpoints.
+/// Supplies checkpoints to the API's watch streams.
 struct WatchedCheckpoints;
 
 impl WatchSource for WatchedCheckpoints {
@@ -196,7 +196,7 @@ impl WatchSource for WatchedCheckpoints {
     }
 }
 
-/// Parses an optional field. An empty string means `None`.
+/// Parses an optional field of an API request. An empty string means `None`.
 fn parse_optional<T>(text: &str, field: &str) -> Result<Option<T>, Status>
 where
     T: std::str::FromStr,
@@ -205,7 +205,7 @@ where
     if text.is_empty() { Ok(None) } else { parse_field(text, field).map(Some) }
 }
 
-/// Returns the checkpoint that a write created.
+/// Returns the checkpoint that a Raft command created, as named in the command's `reply`.
 fn created(state: &State, reply: Reply) -> Option<wire::Checkpoint> {
     let Reply::Checkpoint { name } = reply else { return None };
     checkpoint_named(state, &name)
@@ -217,8 +217,8 @@ fn restored(state: &State, reply: Reply) -> Option<wire::Task> {
     state.task(&task).map(|task| render_task(state, task, &mut PendingReasons::new(state)))
 }
 
-/// Chooses the node to export a checkpoint from. Prefers a ready node with the whole checkpoint chain, then
-/// one that has the checkpoint's file and can fetch the rest.
+/// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and all earlier
+/// ones that it builds on, then one that has the checkpoint's file and can fetch the rest.
 fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
     let ready = checkpoint.holders.iter().filter_map(|name| state.node(name));
@@ -250,7 +250,8 @@ fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
     })
 }
 
-/// Returns a stream check that rejects an import larger than `IMPORT_BYTES_MAX`.
+/// Returns a check for each message of a checkpoint upload, which fails once the total size exceeds
+/// `IMPORT_BYTES_MAX`.
 fn size_limit() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Status> + Send {
     let mut total = 0_u64;
     move |message| {

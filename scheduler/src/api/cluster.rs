@@ -75,7 +75,8 @@ impl Cluster for Api {
     }
 }
 
-/// The watch source for events. An event's ID is its sequence number among all events ever recorded.
+/// Supplies cluster events to the API's watch streams. An event's ID is its sequence number among all events
+/// ever recorded.
 struct WatchedEvents;
 
 impl WatchSource for WatchedEvents {

@@ -1,5 +1,5 @@
 //! Rejects containers that could never start, before the workload is written to the Raft log. Only a node
-//! that has the image can check this.
+//! that has the container image can check this.
 //!
 //! The check is best effort. If no node responds, the workload is accepted, and its tasks report why they
 //! don't start.
@@ -20,21 +20,24 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-/// Maximum number of nodes queried per container.
+/// Maximum number of nodes that are asked whether one container can start.
 const CHECK_NODES_MAX: usize = 3;
-/// Delay before a hedged request goes to the next node. A node may have to unpack the image first.
+/// How long to wait for one node to check whether a container can start, before also asking the next node. A
+/// node may have to unpack the container image first.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
-/// Overall timeout for checking a container. `clusterctl` tries another scheduler after ten seconds.
+/// Overall timeout for checking whether a container can start. It must stay below the ten seconds after which
+/// `clusterctl` tries another scheduler.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The check request for one container, and the nodes that can serve it.
+/// A request to check whether one container can start, and the nodes that have its image and can therefore
+/// check it.
 struct ContainerCheck {
     request: CheckContainerRequest,
     holders: Vec<(NodeName, SocketAddr)>,
 }
 
 impl Api {
-    /// Rejects a template with a new or changed container that can't start. Returns warnings otherwise.
+    /// Rejects a task template with a new or changed container that can't start. Returns warnings otherwise.
     pub(super) async fn check_startable(
         &self,
         name: &WorkloadName,
@@ -58,7 +61,8 @@ impl Api {
         if violations.is_empty() { Ok(warnings) } else { Err(ValidationError { violations }.into()) }
     }
 
-    /// Sends hedged requests to the nodes that hold the image, and returns the first successful response.
+    /// Asks the nodes that hold a container's image whether the container can start, with staggered (hedged)
+    /// requests. Returns the first successful response.
     async fn query_holders(
         &self,
         ContainerCheck { request, holders }: ContainerCheck,
@@ -85,8 +89,8 @@ impl Api {
     }
 }
 
-/// Prepares the check of a container. Returns `None` if the container is unchanged or the cluster lacks its
-/// image.
+/// Prepares the request that asks a node whether a container can start. Returns `None` if the container is
+/// unchanged or the cluster lacks its image.
 fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> Option<ContainerCheck> {
     let is_known =
         state.workload(name).is_some_and(|workload| workload.spec.template.containers.contains(container));

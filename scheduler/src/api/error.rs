@@ -7,8 +7,8 @@ use scheduler_core::Refusal;
 use scheduler_core::refusal::RefusalKind;
 use tonic::{Code, Status};
 
-/// Converts a `Refusal` to a gRPC status. The kind selects the code, the variant name becomes the reason, and
-/// invalid fields go into the details.
+/// Converts a command's `Refusal` to a gRPC status. Its category selects the status code, its variant name
+/// becomes the machine-readable error reason, and invalid fields go into the status details.
 pub fn refusal_status(refusal: Refusal) -> Status {
     if let Refusal::Invalid { violations } = refusal {
         return Status::from(ValidationError { violations });
@@ -72,7 +72,7 @@ pub fn missing(field: &str) -> Status {
     ValidationError::field(field, "is required in the first message").into()
 }
 
-/// Relays a gRPC status from another process, prefixing the message with `from`.
+/// Copies a gRPC error from another process for forwarding to the client, prefixing its message with `from`.
 pub fn relayed(status: &Status, from: &str) -> Status {
     let message = format!("{from}: {}", agent_error_message(status));
     Status::with_details(status.code(), message, bytes::Bytes::copy_from_slice(status.details()))

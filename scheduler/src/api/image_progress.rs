@@ -1,5 +1,5 @@
-//! Image download progress of tasks. The cluster state only shows that a node lacks an image. Progress is
-//! fetched from the node on demand and never written to the Raft log.
+//! Progress of the container image downloads that tasks are waiting for. The cluster state only shows that a
+//! node lacks an image. Progress is fetched from the node on demand and never written to the Raft log.
 
 use super::Api;
 use dray_model::image::Image;
@@ -8,12 +8,13 @@ use dray_proto::v1 as wire;
 use scheduler_core::State;
 use std::time::Duration;
 
-/// Maximum number of tasks per list request whose image progress is fetched.
+/// Maximum number of tasks per list request for which container image download progress is fetched.
 const PROGRESS_TASKS_MAX: usize = 64;
-/// Timeout for fetching image progress from a node. Bounds the delay added to a task list.
+/// Timeout for fetching the progress of a container image download from a node. Bounds the delay added to
+/// listing tasks.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the first image that a preparing task needs and the task's node doesn't have yet.
+/// Returns the first container image that a task in phase `Preparing` needs and its node doesn't have yet.
 pub(super) fn missing_image<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
     let node = task.node.as_ref().filter(|_| task.observed.phase == TaskPhase::Preparing)?;
     let containers = &state.template(&task.id.workload, task.revision)?.containers;
@@ -24,7 +25,7 @@ pub(super) fn missing_image<'s>(state: &'s State, task: &Task) -> Option<&'s Ima
 }
 
 impl Api {
-    /// Fills in the download progress for tasks that are waiting for an image.
+    /// Fills in the download progress for tasks that are waiting for a container image.
     pub(super) async fn add_image_progress(&self, tasks: &mut [wire::Task]) {
         let waiting = tasks.iter_mut().filter(|task| task.image_progress.is_some()).take(PROGRESS_TASKS_MAX);
         let requests: Vec<_> = waiting.map(|task| self.fetch_progress(task)).collect();

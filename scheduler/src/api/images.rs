@@ -1,5 +1,5 @@
-//! The `Images` gRPC service. An imported archive is streamed to one node, and the image is then recorded in
-//! the Raft log.
+//! The `Images` gRPC service, for container images. An imported image archive is streamed to one node, and
+//! the image is then recorded in the Raft log.
 
 use super::error::{missing, refusal_status, relayed};
 use super::{Api, WriteOptions, stream};
@@ -20,13 +20,13 @@ use wire::images_server::Images;
 use wire::import_image_request::Message::Start;
 use wire::node_images_client::NodeImagesClient;
 
-/// Maximum number of image names in one imported archive.
+/// Maximum number of container image names in one imported image archive.
 const IMPORTED_NAMES_MAX: usize = 1000;
 
-/// Maximum number of nodes that try a registry before the registry is considered unreachable.
+/// Maximum number of nodes that try to reach a container registry before it is considered unreachable.
 const NODES_TRIED_MAX: usize = 5;
 
-/// A node's name and its `NodeImages` client.
+/// A node's name, and a gRPC client for its agent's container image service (`NodeImages`).
 pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
 
 #[tonic::async_trait]
@@ -119,13 +119,13 @@ impl Images for Api {
 }
 
 impl Api {
-    /// Looks up an image and one ready node that holds the image.
+    /// Looks up a container image and one ready node that holds it.
     async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
         let (image, mut agents) = self.holders(reference).await?;
         Ok((image, agents.swap_remove(0)))
     }
 
-    /// Looks up an image and the ready nodes that hold the image. Fails if there is no such node.
+    /// Looks up a container image and the ready nodes that hold it. Fails if there is no such node.
     pub(super) async fn holders(&self, reference: &str) -> Result<(wire::Image, Vec<ImageAgent>), Status> {
         let reference = normalized(reference);
         let find = |state: &State| {
@@ -145,7 +145,7 @@ impl Api {
         self.read(find).await?
     }
 
-    /// Returns image clients for the first `NODES_TRIED_MAX` of `nodes`.
+    /// Returns gRPC clients for the container image service of the first `NODES_TRIED_MAX` of `nodes`.
     pub(super) fn image_agents<'a>(
         &self,
         nodes: impl IntoIterator<Item = &'a Node>,
@@ -156,8 +156,8 @@ impl Api {
         nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
     }
 
-    /// Records an image under the name the user requested. Rejects any other name from the node, which could
-    /// otherwise overwrite arbitrary images.
+    /// Records in the Raft log a container image that `node` created, under the name the user requested.
+    /// Rejects any other name, because the node could otherwise overwrite arbitrary images.
     pub(super) async fn announce_as(
         &self,
         wanted: &str,
@@ -173,7 +173,7 @@ impl Api {
         self.announce(node, image).await
     }
 
-    /// Records in the Raft log that `node` holds an image that a user imported.
+    /// Records in the Raft log that `node` holds a container image that a user imported.
     pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
         // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
@@ -190,8 +190,8 @@ impl Api {
     }
 }
 
-/// Rejects image names that the user didn't request. Otherwise the node that reads an archive could overwrite
-/// arbitrary images.
+/// Checks the container image names that a node found in an imported archive, and rejects those that the user
+/// didn't request. Otherwise the node could overwrite arbitrary images.
 fn check_names(state: &State, start: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
@@ -210,7 +210,8 @@ fn check_names(state: &State, start: &wire::ImportStart, images: &[wire::Image])
     }
 }
 
-/// Relays an agent's error, turning `Unimplemented` into advice to upgrade the agent.
+/// Converts a node agent's gRPC error for the API client, turning `Unimplemented` into advice to upgrade the
+/// agent.
 pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
     let old = || {
         Status::failed_precondition(format!(
@@ -220,8 +221,8 @@ pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
     if status.code() == Code::Unimplemented { old() } else { relayed(status, node.as_str()) }
 }
 
-/// For a dry run, adds the images that `apply` would pull to a copy of the state. Returns one warning per
-/// image.
+/// For a dry run, adds the container images that `clusterctl apply` would pull to a copy of the cluster
+/// state. Returns one warning per image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some((node, _)) = receiver(state) else { return warnings };
@@ -240,13 +241,14 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
     warnings
 }
 
-/// Returns the best node to receive a new image.
+/// Returns the best node to receive a new container image or an imported checkpoint.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
     receivers(state).first().map(|node| (node.name.clone(), node.info.peer_address))
 }
 
-/// Returns the ready nodes, sorted by free memory, descending. Cordoned nodes may have a full disk and sort
-/// after the others. Hollow nodes sort last.
+/// Returns the ready nodes as candidates for storing a new container image, most free memory first. Cordoned
+/// nodes may have a full disk and sort after the others. Hollow nodes (simulated, for scalability tests) sort
+/// last.
 pub(super) fn receivers(state: &State) -> Vec<&Node> {
     let mut ready: Vec<&Node> =
         state.nodes().values().filter(|node| node.liveness == Liveness::Ready).collect();

@@ -120,8 +120,8 @@ impl CreateMigrationParams {
     }
 }
 
-/// Maximum number of attempts to choose target nodes. A chosen node may fill up or become unschedulable
-/// before the request is applied.
+/// Maximum number of attempts to choose target nodes for a migration request. Retries are needed because a
+/// chosen node may fill up or become unschedulable before Raft applies the request.
 const TARGET_SELECTION_ATTEMPTS_MAX: usize = 3;
 
 impl Api {
@@ -157,7 +157,7 @@ impl Api {
         }
     }
 
-    /// Chooses the best target node for each task. Returns `None` if the user specified a target.
+    /// Chooses the best target node for each task to migrate. Returns `None` if the user specified a target.
     async fn choose_targets(
         &self,
         params: &CreateMigrationParams,
@@ -184,7 +184,8 @@ impl Api {
     }
 }
 
-/// The watch source for migrations, including transfer progress, which is not replicated through Raft.
+/// Supplies migrations to the API's watch streams, including their transfer progress, which is not replicated
+/// through Raft.
 struct WatchedMigrations {
     transfers: ProgressTracker,
     progress: watch::Receiver<ProgressByMigration>,
@@ -228,13 +229,13 @@ impl WatchSource for WatchedMigrations {
     }
 }
 
-/// Returns the IDs of the migrations that a write created.
+/// Returns the IDs of the migrations that a Raft command created, as listed in the command's `reply`.
 pub(super) fn ids_of(reply: Reply) -> Vec<MigrationId> {
     let Reply::Migrations { ids } = reply else { return Vec::new() };
     ids
 }
 
-/// Renders a task that can't be migrated, with the reason.
+/// Converts a task that can't be migrated, and the reason, to an API message.
 pub(super) fn render_blocked(blocked: BlockedTask) -> wire::BlockedTask {
     wire::BlockedTask { task: blocked.task.into(), reason: blocked.reason }
 }

@@ -177,7 +177,8 @@ impl Api {
     }
 }
 
-/// The watch source for nodes, including the resources that tasks and migrations reserve on them.
+/// Supplies nodes to the API's watch streams, including the resources that tasks and migrations reserve on
+/// them.
 struct WatchedNodes;
 
 impl WatchSource for WatchedNodes {
@@ -209,7 +210,7 @@ impl WatchSource for WatchedNodes {
     }
 }
 
-/// Renders a node with its reserved resources and task count.
+/// Converts a node to its API message, adding its reserved resources and task count.
 pub(super) fn render_node(state: &State, node: &Node) -> wire::Node {
     let usage = state.usage(&node.name);
     wire::Node {
@@ -220,7 +221,7 @@ pub(super) fn render_node(state: &State, node: &Node) -> wire::Node {
     }
 }
 
-/// Looks up a node by name and renders it.
+/// Looks up a node by name and converts it to its API message.
 pub(super) fn node_named(state: &State, name: &NodeName) -> Option<wire::Node> {
     state.node(name).map(|found| render_node(state, found))
 }

@@ -19,8 +19,8 @@ use tonic::Status;
 const LISTENING_PORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Api {
-    /// Rejects a template that newly publishes a port already in use on a node. Returns a warning if some
-    /// nodes didn't respond.
+    /// Rejects a task template that newly publishes a port (like a NodePort) already in use on a node.
+    /// Returns a warning if some nodes didn't respond.
     pub(super) async fn check_ports(
         &self,
         name: &WorkloadName,
@@ -71,7 +71,8 @@ fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> V
     new.filter_map(|(field, port)| Some((field, port.protocol, port.publish?))).collect()
 }
 
-/// Returns the ready nodes, except hollow nodes, which have no kernel and no ports.
+/// Returns the ready nodes, except hollow nodes (simulated, for scalability tests), which have no kernel and
+/// no ports.
 fn ready_nodes(state: &State) -> Vec<(NodeName, SocketAddr)> {
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
     let real = ready.filter(|node| !node.info.capabilities.kernel.is_empty());

@@ -14,21 +14,23 @@ use std::time::Duration;
 use tonic::Status;
 use wire::preflight_finding::Severity;
 
-/// Timeout for the source agent's inspection of the task.
+/// Timeout for the preflight check in which the agent on a migration's source node inspects the task.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A preflight request for the source agent, and that agent's address.
+/// A request for the agent on a migration's source node to check whether the task can migrate, and that
+/// agent's address.
 struct SourcePreflight {
     migration: FeasibleMigration,
     source_address: SocketAddr,
     request: wire::PreflightRequest,
-    /// A finding that the scheduler derives without the agent.
+    /// A preflight warning that the scheduler finds without asking the node agent: the target node has an
+    /// older kernel.
     scheduler_finding: Option<wire::PreflightFinding>,
 }
 
 impl Api {
-    /// Runs the preflight checks. If the task can't be migrated, the call still succeeds and a finding gives
-    /// the reason.
+    /// Runs a migration's preflight checks. If the task can't be migrated, the call still succeeds, and a
+    /// finding in the response gives the reason.
     pub(super) async fn run_preflight(
         &self,
         request: wire::CreateMigrationRequest,
@@ -111,8 +113,9 @@ fn prepare_preflight(
     Ok(SourcePreflight { source_address: address(&migration.source)?, migration, request, scheduler_finding })
 }
 
-/// Warns if the target's kernel is older than the source's. Applications probe kernel features only once, and
-/// CRIU can restore only what the target's kernel supports.
+/// Warns if the kernel of a migration's target node is older than the source node's. Applications probe
+/// kernel features only once and then keep using them, and CRIU can restore only what the target's kernel
+/// supports.
 fn older_kernel_warning(target: &str, source: &str) -> Option<wire::PreflightFinding> {
     let message = format!(
         "the target's kernel {target} is older than the source's {source}: newer kernel features that the application uses will be \
@@ -121,7 +124,8 @@ fn older_kernel_warning(target: &str, source: &str) -> Option<wire::PreflightFin
     is_older(target, source).then(|| finding(Severity::Warning, "Kernel", message))
 }
 
-/// Returns the blocker for a failed inspection: a source that can't inspect a task can't migrate it either.
+/// Returns the blocking preflight finding for a source node that failed to inspect the task: such a node
+/// can't migrate the task either.
 fn inspection_failed(source: &NodeName, status: &Status) -> wire::PreflightFinding {
     let why = status.message();
     let message = format!("{source} failed to inspect the task, so a migration cannot start: {why}");

@@ -1,6 +1,6 @@
-//! The `Registries` gRPC service. One node contacts the registry and receives the credentials with that
-//! request. If the node can't connect, the next node tries. A pulled image is recorded in the Raft log once
-//! the node has all of it. Other nodes then fetch it like an imported image.
+//! The `Registries` gRPC service, for container registries. One node contacts the registry and receives the
+//! credentials with that request. If the node can't connect, the next node tries. A pulled image is recorded
+//! in the Raft log once the node has all of it. Other nodes then fetch it like an imported image.
 
 mod failover;
 mod settings;
@@ -27,7 +27,7 @@ use wire::image_event::Event;
 use wire::registries_server::Registries;
 use wire::secrets_server::Secrets;
 
-/// Maximum number of peer nodes to try for a layer before falling back to the registry.
+/// Maximum number of other nodes to ask for a container image layer before falling back to the registry.
 const LAYER_PEERS_MAX: usize = 8;
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -131,7 +131,7 @@ impl Registries for Api {
 }
 
 impl Api {
-    /// Returns a callback that lets the scheduler pull images like `clusterctl image pull`.
+    /// Returns a callback that lets the scheduler pull container images like `clusterctl image pull`.
     pub fn puller(self) -> ImagePuller {
         Arc::new(move |reference| {
             let api = self.clone();
@@ -153,13 +153,14 @@ impl Api {
         self.announce_as(&reference, node, image).await.map(done)
     }
 
-    /// Returns the client for the named node, or clients for a few ready nodes if `name` is empty.
+    /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or a few
+    /// ready nodes if `name` is empty.
     async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
         self.read(|state| self.image_agents(candidate_nodes(state, name)?)).await?
     }
 
-    /// Returns the repositories to pull an image from: first the mirrors, each with its own credentials, then
-    /// the image's registry.
+    /// Returns the repositories to pull a container image from: first the mirrors, each with its own
+    /// credentials, then the image's registry.
     async fn sources(&self, reference: &str) -> Result<Vec<wire::Repository>, Status> {
         let own = self.repository(repository(reference)).await?;
         let mut sources = Vec::new();
@@ -178,7 +179,8 @@ impl Api {
         Ok(settings::merged(own, &settings::shared_defaults(self.stored(DEFAULT_REGISTRY).await?)))
     }
 
-    /// Loads a registry's settings, without defaults. Returns empty settings if none are stored.
+    /// Loads a container registry's stored settings, without the defaults shared by all registries. Returns
+    /// empty settings if none are stored.
     async fn stored(&self, host: &str) -> Result<wire::Registry, Status> {
         let id = SecretId { kind: SecretKind::Registry, name: host.into() };
         let values = self.read(|state| state.secret(&id).map(|secret| secret.values.clone())).await?;
@@ -186,7 +188,8 @@ impl Api {
         Ok(settings::from_entries(host, &entries.unwrap_or_default()))
     }
 
-    /// Stores a registry's settings, or deletes the `Registry` object if all settings are empty.
+    /// Stores a container registry's settings as a secret of kind `Registry`, or deletes that secret if all
+    /// settings are empty.
     async fn store(&self, registry: &wire::Registry) -> Result<(), Status> {
         let (kind, name, entries) =
             (wire::SecretKind::Registry.into(), registry.host.clone(), settings::entries(registry));
@@ -217,8 +220,9 @@ fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_mode
     Ok(vec![found])
 }
 
-/// Returns the addresses of a few nodes that together hold the images that `puller` lacks. Prefers other
-/// versions of the same image, which share most layers, then the newest images.
+/// Returns the addresses of a few nodes from which the node `puller` may fetch image layers: together they
+/// hold the container images that it lacks. Prefers other versions of the same image, which share most
+/// layers, then the newest images.
 fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
     let wanted = repository(reference);
     let mut images: Vec<&Image> =

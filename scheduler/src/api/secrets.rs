@@ -123,7 +123,8 @@ impl Api {
         Ok(wire::SecretContent { entries, changed_ms: changed_ms(&values) })
     }
 
-    /// Fails if a reachable scheduler has a different `secrets.key` and so couldn't decrypt a new value.
+    /// Fails if another reachable scheduler has a different encryption key (`secrets.key`), and so couldn't
+    /// decrypt a secret that this one encrypts.
     async fn check_keys(&self) -> Result<(), Status> {
         let (ours, all) = (self.cluster.vault().key_id(), self.cluster.statuses().await);
         let Some(other) = all.iter().find(|other| other.reachable && other.secrets_key_id != ours) else {
@@ -137,7 +138,7 @@ impl Api {
     }
 }
 
-/// Renders a secret's metadata, without the values.
+/// Converts a secret's metadata, without its values, to an API message.
 fn render_secret(state: &State, secret: &Secret) -> wire::Secret {
     wire::Secret {
         kind: wire::SecretKind::from(secret.id.kind).into(),

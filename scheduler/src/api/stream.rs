@@ -1,4 +1,4 @@
-//! Helpers for relaying gRPC streams between clients and agents.
+//! Helpers for proxying gRPC streams between API clients and node agents.
 
 use super::error::relayed;
 use futures::{Stream, StreamExt, stream};
@@ -14,7 +14,7 @@ pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 pub(super) struct StreamErrorSlot(Arc<Mutex<Option<Status>>>);
 
 impl StreamErrorSlot {
-    /// Takes the stream's error, if any.
+    /// Takes the error that terminated the client's request stream, if any.
     pub(super) fn take(&self) -> Option<Status> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -50,7 +50,7 @@ pub(super) fn prepend<T: Send + 'static>(
     forward_until_error(first, rest, |_| Ok(())).0
 }
 
-/// Relays an agent's response stream, prefixing every error with the node name `from`.
+/// Forwards a node agent's gRPC response stream, prefixing every error with the node name `from`.
 pub(super) fn relay<T: Send + 'static>(
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     from: String,

@@ -1,5 +1,5 @@
-//! The `Tasks` gRPC service. `Logs` and `Exec` are relayed to the agent on the task's node. When either side
-//! disconnects, the other side's stream is dropped.
+//! The `Tasks` gRPC service. `Logs` and `Exec` are proxied to the agent on the task's node. When the client
+//! or the agent disconnects, the other one's stream is dropped.
 
 use super::error::{missing, parse_field, refusal_status};
 use super::stream::{ResponseStream, prepend};
@@ -134,7 +134,8 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     }
 }
 
-/// The watch source for tasks, including their workload's labels and the reason why they are pending.
+/// Supplies tasks to the API's watch streams, including their workload's labels and the reason why they are
+/// pending.
 struct WatchedTasks {
     /// Restricts the watch to these workloads. Empty means all tasks.
     workloads: BTreeSet<WorkloadName>,
@@ -193,7 +194,8 @@ impl WatchSource for WatchedTasks {
     }
 }
 
-/// Renders a task with its workload's labels and image, and the reason why the task isn't running.
+/// Converts a task to its API message, adding its workload's labels, its container image and the reason why
+/// it isn't running.
 pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut PendingReasons<'a>) -> wire::Task {
     let image = state.template(&task.id.workload, task.revision).map(|t| t.container().image.clone());
     let awaited = super::image_progress::missing_image(state, task);
@@ -226,7 +228,8 @@ fn migration_activity(state: &State, task: &Task) -> TransferPhase {
     }
 }
 
-/// Renders the containers of a multi-container task in template order. Empty for a single-container task.
+/// Returns the API status of each container of a multi-container task, in template order. Empty for a
+/// single-container task.
 fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
     let template = state.template(&task.id.workload, task.revision).filter(|t| t.containers.len() > 1);
     let render = |container: &Container| {

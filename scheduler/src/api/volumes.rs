@@ -154,7 +154,7 @@ impl Volumes for Api {
 
 impl Api {
     /// Fetches volume usage from a node. Returns `None` on error or timeout, which leaves the usage blank in
-    /// the list.
+    /// the volume list.
     async fn measure(
         &self,
         (node, address): (NodeName, SocketAddr),
@@ -194,7 +194,7 @@ fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
     Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
 
-/// Converts a client's import message to the message sent to the agent.
+/// Converts a chunk of a client's volume upload to the message sent to the node agent that stores the volume.
 fn to_store_message(message: Result<wire::ImportVolumeRequest, Status>) -> Result<RequestMessage, Status> {
     match message?.message {
         Some(Message::Chunk(chunk)) => Ok(RequestMessage::Chunk(chunk)),
@@ -225,12 +225,12 @@ fn locate_volumes(
 struct ImportTarget {
     node: NodeName,
     address: SocketAddr,
-    /// Maximum size of the import on this node.
+    /// Maximum size in bytes of the volume data that this node may import.
     most_bytes: u64,
 }
 
-/// Chooses the node for an imported volume: the node with the slot's other volumes, otherwise the schedulable
-/// node with the most free disk space.
+/// Chooses the node for an imported volume: the node with the same task's other volumes, otherwise the
+/// schedulable node with the most free disk space.
 fn import_target(state: &State, slot: &TaskId) -> Option<ImportTarget> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);

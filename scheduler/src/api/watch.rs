@@ -1,5 +1,5 @@
-//! Watches. A watch sends a full snapshot and then changes, each with the object's state at send time. Any
-//! scheduler can serve a watch, because all apply the same Raft log.
+//! API watches, as in Kubernetes. A watch sends all current objects and then changes, each with the object's
+//! state at send time. Any scheduler can serve a watch, because all apply the same Raft log.
 //!
 //! A response's `index` is the log index up to which all changes have been sent. Only the last response of a
 //! batch carries the new index, so a watch that is interrupted mid-batch repeats the batch when it resumes.
@@ -30,26 +30,30 @@ use wire::watch_response::Object;
 /// Maximum number of responses queued for a slow watcher. Beyond this, changes are coalesced.
 const WATCH_QUEUE_LEN: usize = 64;
 
-/// An object kind that users can watch.
+/// A kind of API object, such as tasks or nodes, that users can watch for changes.
 pub(super) trait WatchSource: Send + Sync + 'static {
-    /// The key that identifies an object of this kind.
+    /// The ID type of the watched API objects, such as a task ID or node name.
     type Id: Ord + Clone + Send + Sync;
 
-    /// Whether objects of this kind can change or be removed. If not, a watch doesn't track what it has sent.
+    /// Whether the watched API objects can change or be removed. If not, as with events, a watch doesn't
+    /// track what it has sent.
     const MUTABLE: bool = true;
 
-    /// Returns the IDs of all objects of this kind.
+    /// Returns the IDs of all API objects of the watched kind, such as all tasks.
     fn all(&self, state: &State) -> Vec<Self::Id>;
 
-    /// Returns the objects whose API representation may be affected by `changes`.
+    /// Returns the IDs of the watched objects whose API representation may be affected by `changes` to the
+    /// cluster state.
     fn affected(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
 
-    /// Waits until objects change for a reason outside the replicated state. Cancel safe.
+    /// Waits until watched objects change for a reason outside the Raft-replicated state, such as a
+    /// migration's transfer progress. Cancel safe.
     fn external_change(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// Renders an object, and returns it with the labels that selectors match against.
+    /// Looks up a watched object, and returns its API message with the labels that label selectors match
+    /// against.
     fn find<'a>(
         &self,
         state: &'a State,
@@ -57,7 +61,7 @@ pub(super) trait WatchSource: Send + Sync + 'static {
         reasons: &mut PendingReasons<'a>,
     ) -> Option<(Object, Labels)>;
 
-    /// Returns the tombstone sent for a deleted object, which carries only the name.
+    /// Returns the message that a watch sends for a deleted API object, which carries only its name.
     fn tombstone(&self, id: &Self::Id) -> Object;
 }
 
@@ -68,7 +72,7 @@ impl From<Compacted> for Status {
 }
 
 impl Api {
-    /// Starts a watch and returns its response stream.
+    /// Starts a watch on one kind of API object, and returns its gRPC response stream.
     pub(super) async fn watch_objects<W: WatchSource>(
         &self,
         watched: W,
@@ -96,22 +100,24 @@ struct Watch<W: WatchSource> {
     handle: RaftHandle,
     watched: W,
     selector: Selector,
-    /// Log index up to which all changes have been sent.
+    /// Raft log index up to which all changes have been sent to the watching client.
     index: u64,
-    /// Digest of the version of each object that was last sent.
+    /// Hash of the version of each API object that was last sent to the watching client, to avoid sending it
+    /// twice.
     sent: BTreeMap<W::Id, u64>,
-    /// Whether the watch was resumed, so that the client may have objects that are not in `sent`.
+    /// Whether this watch continues an earlier, interrupted one, so that the client may have objects that
+    /// this watch hasn't sent.
     resumed: bool,
     queue: mpsc::Sender<Result<wire::WatchResponse, Status>>,
 }
 
-/// A batch of updates for a watcher, covering the log up to index `applied`.
+/// A batch of object updates for a watching client, covering the Raft log up to index `applied`.
 struct UpdateBatch<Id> {
     applied: u64,
     updates: Vec<ObjectUpdate<Id>>,
 }
 
-/// An object's current state, or its removal.
+/// A watched API object's current state, or its removal.
 struct ObjectUpdate<Id> {
     id: Id,
     object: Object,
@@ -171,8 +177,8 @@ impl<W: WatchSource> Watch<W> {
         })
     }
 
-    /// Renders the objects in `ids`. An object that doesn't match the selector counts as removed for this
-    /// watcher.
+    /// Builds the watch update for each API object in `ids`. An object that doesn't match the watch's label
+    /// selector counts as removed.
     fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<ObjectUpdate<W::Id>> {
         let mut reasons = PendingReasons::new(state);
         let found = ids.into_iter().map(|id| match self.watched.find(state, &id, &mut reasons) {
@@ -182,7 +188,8 @@ impl<W: WatchSource> Watch<W> {
         found.collect()
     }
 
-    /// Returns whether the watcher lacks this version of the object, and marks the version as sent.
+    /// Returns whether the watching client lacks this version of the API object, and marks the version as
+    /// sent.
     fn mark_if_new(&mut self, found: &ObjectUpdate<W::Id>) -> bool {
         if !W::MUTABLE {
             return found.present;
@@ -216,7 +223,7 @@ impl<W: WatchSource> Watch<W> {
     }
 }
 
-/// The watcher has disconnected.
+/// The client of an API watch has disconnected.
 struct Disconnected;
 
 fn response<Id>(index: u64, found: ObjectUpdate<Id>) -> wire::WatchResponse {

@@ -174,7 +174,7 @@ impl Workloads for Api {
     }
 }
 
-/// The watch source for workloads, including their task counts.
+/// Supplies workloads to the API's watch streams, including their task counts.
 struct WatchedWorkloads {
     /// Restricts the watch to these workloads. Empty means all workloads.
     names: BTreeSet<WorkloadName>,
@@ -238,7 +238,7 @@ pub(super) fn render_change(change: WorkloadChange) -> wire::Change {
     }
 }
 
-/// Renders a workload with its task counts.
+/// Converts a workload to its API message, adding its task counts.
 pub(super) fn render_workload(state: &State, workload: &Workload) -> wire::Workload {
     let tasks = || state.tasks_of(&workload.name);
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
@@ -278,7 +278,7 @@ fn next_run_ms(workload: &Workload) -> u64 {
     next.unwrap_or_default()
 }
 
-/// Looks up a workload by name and renders it.
+/// Looks up a workload by name and converts it to its API message.
 pub(super) fn workload_named(state: &State, name: &WorkloadName) -> Option<wire::Workload> {
     state.workload(name).map(|found| render_workload(state, found))
 }

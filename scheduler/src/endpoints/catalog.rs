@@ -12,31 +12,34 @@ use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// Maximum number of tombstones for removed workloads. Beyond this, they are dropped and every node gets the
-/// full catalog again.
+/// Maximum number of tombstones for removed workloads in the service catalog. Beyond this, they are dropped
+/// and every node gets the full catalog again.
 const TOMBSTONES_MAX: usize = 1000;
 
-/// A catalog version, incremented on every change.
+/// A version of the service catalog (all workloads and their tasks), incremented on every change.
 pub(super) type CatalogVersion = u64;
 
-/// The catalog as of one Raft log index.
+/// The service catalog that every node receives (all workloads, their tasks and their readiness), as of one
+/// Raft log index.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     index: u64,
     version: CatalogVersion,
-    /// Nodes with an older version than this get the full catalog.
+    /// Nodes whose version of the service catalog is older than this get the full catalog instead of
+    /// incremental changes.
     complete_since: CatalogVersion,
-    /// Each workload's service entry and the version of its last change. `None` is the tombstone of a removed
-    /// workload.
+    /// Each workload's service catalog entry, and the catalog version of its last change. `None` is the
+    /// tombstone of a removed workload.
     services: BTreeMap<WorkloadName, (CatalogVersion, Option<Service>)>,
-    /// Workload names indexed by the version of their last change.
+    /// Workload names indexed by the service catalog version of their last change.
     changed: BTreeMap<CatalogVersion, WorkloadName>,
-    /// All nodes by underlay IP, and the version of the last change to them.
+    /// All nodes by underlay IP, and the service catalog version of the last change to them.
     nodes: (CatalogVersion, BTreeMap<Ipv4Addr, CatalogNode>),
 }
 
 impl Catalog {
-    /// Applies the state changes since the last call. Returns whether the catalog changed.
+    /// Updates the service catalog from the cluster state changes since the last call. Returns whether the
+    /// catalog changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> bool {
         let before = self.version;
         let changes = ring.after(self.index).ok();
@@ -78,8 +81,8 @@ impl Catalog {
         self.version != before
     }
 
-    /// Applies one task's change without scanning the workload's other tasks. Returns `false` if the whole
-    /// entry must be rebuilt.
+    /// Applies one task's change to the service catalog without scanning the workload's other tasks. Returns
+    /// `false` if the workload's whole catalog entry must be rebuilt.
     fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
         let is_independent = state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
         let Some((_, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent) else {
@@ -96,7 +99,7 @@ impl Catalog {
         true
     }
 
-    /// Assigns the next catalog version to a workload, and returns the workload's entry.
+    /// Marks a workload as changed in a new version of the service catalog, and returns its catalog entry.
     fn mark_changed(&mut self, name: WorkloadName) -> &mut Option<Service> {
         self.version += 1;
         let (edition, service) = self.services.entry(name.clone()).or_default();
@@ -125,8 +128,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the changes since version `read`, or `None` if there are none, and advances `read` to the
-    /// current version.
+    /// Returns the changes to the service catalog since version `read`, or `None` if there are none, and
+    /// advances `read` to the current version.
     pub(super) fn since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
         let known = read.replace(self.version).filter(|known| *known >= self.complete_since);
         if known == Some(self.version) {
@@ -142,7 +145,7 @@ impl Catalog {
     }
 }
 
-/// Builds a workload's catalog entry.
+/// Builds a workload's entry in the service catalog: its service IP, tasks and ports.
 fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
     let falls_back = workload.spec.unready_fallback && !state.tasks_of(name).any(is_ready);

@@ -10,26 +10,27 @@ use std::net::Ipv4Addr;
 /// An overlay IP address, and the underlay address of the node that hosts it.
 type Location = (Ipv4Addr, Ipv4Addr);
 
-/// The location of every overlay IP address as of one Raft log index.
+/// Which node hosts each overlay IP address, as of one Raft log index.
 #[derive(Debug, Default)]
 pub(super) struct EndpointMap {
     index: u64,
     position: Option<LogPosition>,
     /// Maps each overlay address to the underlay address of its node.
     nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// The last known location of each task and node. Needed for removed objects, which the state no longer
-    /// contains.
+    /// The last known overlay and underlay address of each task and node. Needed to find the address of a
+    /// removed task or node, which the cluster state no longer contains.
     locations: BTreeMap<Change, Location>,
 }
 
 impl EndpointMap {
-    /// Returns the locations of the given addresses.
+    /// Returns which node hosts each of the given overlay IP addresses.
     pub(super) fn look_up(&self, addresses: BTreeSet<Ipv4Addr>) -> EndpointUpdate {
         let nodes = addresses.into_iter().map(|address| (address, self.nodes.get(&address).copied()));
         EndpointUpdate { index: self.index, position: self.position, nodes: nodes.collect(), catalog: None }
     }
 
-    /// Applies the state changes since the last call. Returns the addresses whose node has changed.
+    /// Applies the cluster state changes since the last call. Returns the overlay IP addresses whose node has
+    /// changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> BTreeSet<Ipv4Addr> {
         let changed = match ring.after(self.index) {
             Ok(changes) => changes.into_iter().cloned().collect(),
@@ -59,15 +60,17 @@ impl EndpointMap {
         self.replace(present)
     }
 
-    /// Returns every task and node that is in the state or still in this map.
+    /// Returns every task and node that is in the cluster state, or whose address is still in this endpoint
+    /// map.
     fn everything(&self, state: &State) -> BTreeSet<Change> {
         let tasks = state.tasks().keys().cloned().map(Change::Task);
         let nodes = state.nodes().keys().cloned().map(Change::Node);
         self.locations.keys().cloned().chain(tasks).chain(nodes).collect()
     }
 
-    /// Updates the locations of some objects and returns the moved addresses. Removes all old locations
-    /// first, because an address may have passed from one object to another.
+    /// Updates the addresses of some tasks and nodes, and returns the overlay IP addresses whose node has
+    /// changed. Removes all old entries first, because an address may have passed from one task or node to
+    /// another.
     fn replace(&mut self, present: BTreeMap<Change, Option<Location>>) -> BTreeSet<Ipv4Addr> {
         let mut before: BTreeMap<Ipv4Addr, Option<Ipv4Addr>> = BTreeMap::new();
         for object in present.keys() {
@@ -90,7 +93,8 @@ fn tasks_on<'a>(state: &'a State, node: &NodeName) -> impl Iterator<Item = Chang
     state.tasks_on(node).map(|task| Change::Task(task.id.clone()))
 }
 
-/// Returns the location of a task or node. Stopped and unscheduled tasks have none.
+/// Returns the overlay IP address of a task or node, and the underlay address of the node that hosts it.
+/// Stopped and unscheduled tasks have none.
 fn location_of(state: &State, object: &Change) -> Option<Location> {
     match object {
         Change::Task(id) => {

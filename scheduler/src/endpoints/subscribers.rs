@@ -9,14 +9,16 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Maximum number of addresses that one node may subscribe to: a quarter of the largest cluster's addresses.
+/// Maximum number of IP addresses whose location (hosting node) one node may subscribe to: a quarter of the
+/// largest cluster's addresses.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 16_384;
 
-/// Identifies one node's endpoint stream.
+/// Identifies the gRPC stream on which one node receives endpoint locations (which node hosts which IP
+/// address).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StreamId(u64);
 
-/// A node tried to subscribe to more than `SUBSCRIPTIONS_MAX` addresses.
+/// A node tried to subscribe to the locations of more than `SUBSCRIPTIONS_MAX` IP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{node} cannot subscribe to {requested} addresses: the limit is {SUBSCRIPTIONS_MAX}; unsubscribe from unused addresses"
@@ -26,10 +28,10 @@ pub(super) struct TooManySubscriptions {
     requested: usize,
 }
 
-/// All endpoint streams, indexed by node and by subscribed address.
+/// All streams on which nodes receive endpoint locations, indexed by node and by subscribed IP address.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
-    /// The ID of the next stream.
+    /// The ID for the next stream of endpoint locations that a node opens.
     next: u64,
     streams: BTreeMap<StreamId, Subscriber>,
     by_node: BTreeMap<NodeName, StreamId>,
@@ -40,9 +42,10 @@ pub(super) struct Subscribers {
 struct Subscriber {
     node: NodeName,
     addresses: BTreeSet<Ipv4Addr>,
-    /// The subscribed addresses whose location has yet to be sent.
+    /// The subscribed IP addresses whose location (hosting node) has yet to be sent to the subscriber.
     pending: BTreeSet<Ipv4Addr>,
-    /// Notified when `pending` gains an address, and when the stream ends.
+    /// Notified when a subscribed IP address has a location update to send, and when the subscriber's stream
+    /// ends.
     wake: Arc<Notify>,
 }
 
@@ -54,7 +57,7 @@ impl Subscriber {
 }
 
 impl Subscribers {
-    /// Opens a stream for a node, and closes the node's previous stream.
+    /// Opens a stream of endpoint locations for a node, and closes the node's previous stream.
     pub(super) fn open(&mut self, node: NodeName) -> (StreamId, Arc<Notify>) {
         if let Some(former) = self.by_node.get(&node).copied() {
             self.close(former);
@@ -67,7 +70,7 @@ impl Subscribers {
         (stream, wake)
     }
 
-    /// Closes a stream and drops its subscriptions. Idempotent.
+    /// Closes a node's stream of endpoint locations and drops its subscriptions. Idempotent.
     pub(super) fn close(&mut self, stream: StreamId) {
         let Some(follower) = self.streams.remove(&stream) else { return };
         self.by_node.remove(&follower.node);
@@ -75,7 +78,8 @@ impl Subscribers {
         follower.wake.notify_one();
     }
 
-    /// Subscribes a stream to addresses. Their locations are sent now and whenever they move.
+    /// Subscribes a node's stream to IP addresses. Which node hosts each address is sent now, and again
+    /// whenever the address moves.
     ///
     /// # Errors
     /// Fails without changing anything if the subscription limit would be exceeded.
@@ -100,7 +104,7 @@ impl Subscribers {
         Ok(())
     }
 
-    /// Unsubscribes a stream from addresses.
+    /// Stops sending location updates for the given IP addresses on a node's stream.
     pub(super) fn unsubscribe(&mut self, stream: StreamId, unwanted: &BTreeSet<Ipv4Addr>) {
         let Some(follower) = self.streams.get_mut(&stream) else { return };
         follower.addresses.retain(|address| !unwanted.contains(address));
@@ -117,7 +121,8 @@ impl Subscribers {
         }
     }
 
-    /// Queues an update for every subscriber of the moved addresses.
+    /// Queues an update for every node that subscribes to one of these IP addresses, whose hosting node has
+    /// changed.
     pub(super) fn moved(&mut self, addresses: &BTreeSet<Ipv4Addr>) {
         for address in addresses {
             for stream in self.by_address.get(address).into_iter().flatten() {
@@ -128,7 +133,8 @@ impl Subscribers {
         }
     }
 
-    /// Takes a stream's pending addresses. Returns `None` if the stream is closed.
+    /// Takes the IP addresses whose location has yet to be sent on a node's stream. Returns `None` if the
+    /// stream is closed.
     pub(super) fn take_pending(&mut self, stream: StreamId) -> Option<BTreeSet<Ipv4Addr>> {
         self.streams.get_mut(&stream).map(|follower| std::mem::take(&mut follower.pending))
     }

@@ -1,4 +1,5 @@
-//! The Raft host: the thread that owns a replica, its log and its clock.
+//! The Raft host: the thread that drives this scheduler's Raft replica, and owns its on-disk log and its
+//! clock.
 //!
 //! ```text
 //! inbox, links, clock --> replica --> effects: send early, persist, send, respond
@@ -27,15 +28,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::MissedTickBehavior;
 
-/// Capacity of the Raft host's input queue.
+/// Capacity of the Raft thread's input queue (proposals, reads and messages from peers).
 const INBOX_LEN: usize = 8192;
-/// Maximum number of inputs processed per iteration of the host loop.
+/// Maximum number of queued inputs (proposals, reads and messages from peers) processed per iteration of the
+/// Raft thread's loop.
 const INPUT_BATCH_MAX: usize = 1024;
 
-/// The outcome of a command that was committed and applied.
+/// The outcome of a command that was committed through Raft and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedCommand {
-    /// The state machine's reply or rejection.
+    /// The Raft state machine's reply to the command, or its reason for rejecting it.
     pub result: Result<Reply, Refusal>,
     /// The command's index in the Raft log.
     pub index: u64,
@@ -44,14 +46,14 @@ pub struct AppliedCommand {
 /// The reason why a Raft replica didn't serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftRequestError {
-    /// The replica is not the leader, or not ready to lead yet. The request had no effect.
+    /// This scheduler is not the Raft leader, or not ready to lead yet. The request had no effect.
     #[error("not the leader")]
     NotLeader,
-    /// The replica lost leadership. The request may or may not have taken effect.
+    /// This scheduler lost Raft leadership. The request may or may not have taken effect.
     #[error("leadership was lost before the request completed")]
     Unknown,
-    /// Too many requests are in flight. The request had no effect.
-    #[error("too many requests in flight")]
+    /// Too many Raft proposals are in flight. The request had no effect.
+    #[error("too many Raft proposals in flight")]
     Overloaded,
     /// The request needs a newer cluster version, and had no effect.
     #[error("requires cluster version {needs}, but the cluster is at version {level}")]
@@ -61,35 +63,36 @@ pub enum RaftRequestError {
         /// The current cluster version.
         level: ClusterVersion,
     },
-    /// The command failed to encode, which is a bug.
+    /// The command couldn't be encoded for the Raft log, which is a bug.
     #[error("{0}")]
     Malformed(String),
 }
 
-/// A replica's view of the Raft leadership and term.
+/// This scheduler's view of the Raft leadership and term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The ID of the last known leader.
+    /// The ID of the last known Raft leader.
     pub leader: Option<u64>,
-    /// Whether this replica is the leader and has applied all previously committed entries.
+    /// Whether this scheduler is the Raft leader and has applied all previously committed log entries.
     pub is_leader: bool,
     /// The current Raft term.
     pub term: u64,
 }
 
-/// A fatal error that stops the Raft host and the scheduler process.
+/// A fatal error that stops the Raft thread and the scheduler process.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// The replica hit a fatal error.
+    /// This scheduler's Raft replica hit a fatal error.
     #[error(transparent)]
     Replica(#[from] FatalError),
-    /// Writing the Raft log or a snapshot failed.
+    /// Writing the Raft log or a Raft snapshot to disk failed.
     #[error("failed to persist the Raft log")]
     Log(#[from] LogError),
-    /// The replica's data can no longer be trusted and was quarantined.
+    /// This scheduler's Raft data can no longer be trusted, and was marked as quarantined so that a restart
+    /// refuses it.
     #[error(transparent)]
     Quarantined(LogError),
-    /// A thread or runtime for the replica failed to start.
+    /// A thread or async runtime for the Raft replica failed to start.
     #[error("failed to start the Raft replica thread")]
     Start(#[source] std::io::Error),
 }
@@ -102,14 +105,15 @@ enum Input {
     Bootstrap(BootstrapMembers, oneshot::Sender<Result<(), StartError>>),
 }
 
-/// State shared between the host thread and its handles.
+/// State shared between the Raft thread and every [`RaftHandle`].
 struct Shared {
     replica: RwLock<(Replica, ChangeRing)>,
     clock: Mutex<Clock>,
     started: Instant,
     status: watch::Sender<RaftStatus>,
     applied: watch::Sender<u64>,
-    /// The nodes affected by the entries applied since the last [`RaftHandle::take_affected`].
+    /// The nodes whose assignments may have changed through the Raft log entries applied since the last
+    /// [`RaftHandle::take_affected`].
     affected: Mutex<AffectedNodes>,
 }
 
@@ -120,7 +124,8 @@ impl Shared {
     }
 }
 
-/// A handle for sending requests to the Raft host and reading its state. Cheap to clone.
+/// A handle for sending requests to the thread that runs Raft, and for reading the local cluster state. Cheap
+/// to clone.
 #[derive(Clone)]
 pub struct RaftHandle {
     inbox: mpsc::Sender<Input>,
@@ -133,22 +138,22 @@ impl std::fmt::Debug for RaftHandle {
     }
 }
 
-/// The components that a Raft host is started with.
+/// The components needed to start the thread that runs Raft.
 pub struct HostParts {
-    /// The replica, initialized from the recovered log.
+    /// This scheduler's Raft replica, initialized from the Raft log on disk.
     pub replica: Replica,
     /// The durable Raft log.
     pub log: RaftLog,
-    /// The transport to the other schedulers.
+    /// The transport for Raft messages to the other schedulers.
     pub transport: Transport,
-    /// Delivery events from the transport.
+    /// Reports from the Raft transport: a peer was unreachable, or a Raft snapshot was sent or lost.
     pub links: mpsc::UnboundedReceiver<LinkEvent>,
     /// The Raft tick interval.
     pub tick: Duration,
 }
 
-/// Starts a Raft host on its own thread. The returned receiver gets the host's fatal error, or nothing if the
-/// host stops because the last handle was dropped.
+/// Starts the thread that runs this scheduler's Raft replica. The returned receiver gets the thread's fatal
+/// error, or nothing if it stops because the last handle was dropped.
 ///
 /// # Errors
 /// Fails if the thread or its runtime can't be created.
@@ -188,7 +193,7 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
 }
 
 impl RaftHandle {
-    /// Proposes a command, stamped with the leader's clock, and waits until the command is applied.
+    /// Proposes a command to Raft, stamped with the leader's clock, and waits until the command is applied.
     ///
     /// # Errors
     /// [`RaftRequestError::Unknown`] means that the command may have been applied.
@@ -201,8 +206,8 @@ impl RaftHandle {
         reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
     }
 
-    /// Confirms this replica's leadership with a quorum and returns the read index. A reader that has applied
-    /// the index sees all writes acknowledged before the call.
+    /// Confirms this scheduler's Raft leadership with a quorum and returns the Raft read index. A reader that
+    /// has applied the log up to that index sees all writes acknowledged before the call.
     ///
     /// # Errors
     /// Fails if this replica is not the leader.
@@ -212,21 +217,21 @@ impl RaftHandle {
         reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
     }
 
-    /// Delivers a Raft message from another voter to the replica.
+    /// Delivers a Raft message from another voter to this scheduler's Raft replica.
     pub async fn step(&self, message: Vec<u8>) {
         // Drop the message if the host has stopped.
         let _ = self.inbox.send(Input::Step(message)).await;
     }
 
-    /// Durably initializes an empty replica as a voter of a new cluster. Returns `None` if the host has
-    /// stopped.
+    /// Durably initializes this scheduler's empty Raft replica as a voter of a new cluster. Returns `None` if
+    /// the Raft thread has stopped.
     pub async fn bootstrap(&self, founding: BootstrapMembers) -> Option<Result<(), StartError>> {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.inbox.send(Input::Bootstrap(founding, reply_tx)).await.ok()?;
         reply_rx.await.ok()
     }
 
-    /// Returns the replica's configuration.
+    /// Returns the configuration of this scheduler's Raft replica.
     pub fn config(&self) -> replica::ReplicaConfig {
         self.shared.replica.read().0.config().clone()
     }
@@ -236,48 +241,50 @@ impl RaftHandle {
         self.view(|state| state.identity().cluster())
     }
 
-    /// Requests a leadership transfer to another voter.
+    /// Requests a transfer of Raft leadership to another voter.
     pub async fn transfer_leader(&self, to: u64) {
         let _ = self.inbox.send(Input::Transfer(to)).await;
     }
 
-    /// Returns the leader's clock in milliseconds, which is never earlier than the clock in `state`.
+    /// Returns the time in Unix milliseconds that this scheduler, as Raft leader, puts on commands. It is
+    /// never earlier than the latest timestamp in `state`.
     pub fn now_ms(&self, state: &State) -> u64 {
         self.shared.now_ms(state)
     }
 
-    /// Reads the local state under a lock. Keep `look` short: it blocks the Raft host.
+    /// Reads the local cluster state under a lock. Keep `read` short: it blocks the Raft thread.
     pub fn view<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(self.shared.replica.read().0.state())
     }
 
-    /// Reads the local state and the ring of recent changes under one lock.
+    /// Reads the local cluster state, and the ring buffer of recent changes to it, under one lock.
     pub fn view_with_ring<T>(&self, read: impl FnOnce(&State, &ChangeRing) -> T) -> T {
         let shared = self.shared.replica.read();
         read(shared.0.state(), &shared.1)
     }
 
-    /// Returns the replica's current Raft status.
+    /// Returns this scheduler's current view of the Raft leader and term.
     pub fn status(&self) -> RaftStatus {
         *self.shared.status.borrow()
     }
 
-    /// Subscribes to changes of the replica's Raft status.
+    /// Subscribes to changes in this scheduler's view of the Raft leader and term.
     pub fn subscribe_status(&self) -> watch::Receiver<RaftStatus> {
         self.shared.status.subscribe()
     }
 
-    /// Subscribes to the index of the last applied entry.
+    /// Subscribes to the index of the last applied Raft log entry.
     pub fn subscribe_applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
     }
 
-    /// Takes the set of nodes affected by the entries applied since the last call.
+    /// Takes the set of nodes whose assignments may have changed through the Raft log entries applied since
+    /// the last call.
     pub fn take_affected(&self) -> AffectedNodes {
         std::mem::take(&mut *self.shared.affected.lock())
     }
 
-    /// Waits until this replica has applied the entry at `index`.
+    /// Waits until this scheduler has applied the Raft log entry at `index`.
     pub async fn wait_applied(&self, index: u64) {
         let mut applied = self.shared.applied.subscribe();
         // The sender lives as long as this handle.
@@ -285,7 +292,7 @@ impl RaftHandle {
     }
 }
 
-/// The result of writing a snapshot on the snapshot thread.
+/// The result of serializing a Raft snapshot and writing it to a temporary file, on a background thread.
 type SnapshotWriteResult = Result<(EncodedSnapshot, StagedSnapshot), HostError>;
 
 struct Host {
@@ -297,7 +304,8 @@ struct Host {
     reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, RaftRequestError>>>>,
     /// Callers of [`RaftHandle::bootstrap`] that are waiting for the bootstrap to be persisted.
     bootstrap_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
-    /// The last foreign cluster ID that a warning was logged for.
+    /// The ID of the last other cluster whose Raft messages caused a warning, so that the warning isn't
+    /// repeated.
     other_cluster: Option<ClusterId>,
 }
 
@@ -396,7 +404,7 @@ impl Host {
         }
     }
 
-    /// Requests one read index for all `readers`, so that they share one quorum round trip.
+    /// Requests one Raft read index for all `readers`, so that they share one quorum round trip.
     fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, RaftRequestError>>>) {
         match replica.read_index() {
             Ok(ticket) => {
@@ -411,8 +419,8 @@ impl Host {
         }
     }
 
-    /// Processes the replica's pending effects: persists state and sends messages. Holds the lock throughout,
-    /// so readers never see unpersisted state.
+    /// Performs the Raft replica's pending I/O: writes to disk and sends messages. Holds the lock on the
+    /// cluster state throughout, so readers never see unpersisted state.
     fn process_ready(&mut self) -> Result<Option<Effects>, HostError> {
         let parts = self.shared.clone();
         let shared = &mut *parts.replica.write();
@@ -437,7 +445,7 @@ impl Host {
         Ok(Some(effects))
     }
 
-    /// Writes a snapshot on a separate thread, so that appends and heartbeats continue meanwhile.
+    /// Writes a Raft snapshot on a separate thread, so that log appends and heartbeats continue meanwhile.
     fn spawn_snapshot_write(&self, draft: SnapshotDraft) -> Result<(), HostError> {
         let (directory, drafts) = (self.log.directory().to_owned(), self.drafts.clone());
         let write = move || {

@@ -28,16 +28,16 @@ pub struct RaftLog {
     directory: PathBuf,
     wal: Wal,
     contents: LogContents,
-    /// A snapshot that was already written to a temporary file.
+    /// A Raft snapshot that was already written to a temporary file.
     staged: Option<StagedSnapshot>,
-    /// Holds the directory lock while the log is open.
+    /// Holds the lock on the data directory while the Raft log is open.
     _lock: File,
 }
 
-/// An in-memory copy of the log's contents, used to rewrite the WAL during compaction.
+/// An in-memory copy of the Raft log's contents, used to rewrite the write-ahead log (WAL) during compaction.
 #[derive(Debug, Default)]
 struct LogContents {
-    /// The snapshot file's sequence number, or zero if there is no snapshot yet.
+    /// The Raft snapshot file's sequence number, or zero if there is no snapshot yet.
     snapshot: u64,
     hard_state: Option<Vec<u8>>,
     entries: VecDeque<LogEntry>,
@@ -50,20 +50,21 @@ pub enum LogError {
     /// An error in the write-ahead log file.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// An error in a snapshot file.
+    /// An error reading or writing a Raft snapshot file.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// Another scheduler process holds the lock on the data directory.
     #[error("{path} is in use by another process")]
     InUse { path: PathBuf },
-    /// A snapshot exists without `raft.log`: the data directory was partly deleted or incompletely copied.
+    /// A Raft snapshot exists without `raft.log`: the data directory was partly deleted or incompletely
+    /// copied.
     #[error("{path} is missing, although {snapshot} exists. Nothing was changed; see docs/recovery.md")]
     Incomplete {
         /// Path of the missing WAL file.
         path: PathBuf,
         snapshot: PathBuf,
     },
-    /// An earlier scheduler process found that this log can't be trusted.
+    /// An earlier scheduler process found that this Raft log can't be trusted.
     #[error(
         "this scheduler is quarantined ({path}): {reason}. Containers keep running; see \"Replace a scheduler's data\" in \
          docs/recovery.md"
@@ -73,7 +74,8 @@ pub enum LogError {
         path: PathBuf,
         reason: String,
     },
-    /// A record has a valid checksum but invalid contents, due to a bug or a different release.
+    /// A record in the write-ahead log has a valid checksum but invalid contents, due to a bug or a different
+    /// release.
     #[error("record {record} of {path} {problem}")]
     InvalidRecord {
         path: PathBuf,
@@ -83,15 +85,15 @@ pub enum LogError {
     },
 }
 
-/// One atomic write to the WAL.
+/// One atomic write to the Raft write-ahead log (WAL).
 #[derive(Clone, PartialEq, prost::Message)]
 struct WalRecord {
-    /// The snapshot file's sequence number, or zero. Only set in the WAL's first record.
+    /// The Raft snapshot file's sequence number, or zero. Only set in the write-ahead log's first record.
     #[prost(uint64, tag = "1")]
     snapshot: u64,
     #[prost(bytes = "vec", optional, tag = "2")]
     hard_state: Option<Vec<u8>>,
-    /// Entries that overwrite any existing entries with the same or a higher index.
+    /// Raft log entries that overwrite any existing entries with the same or a higher index.
     #[prost(message, repeated, tag = "3")]
     entries: Vec<EntryRecord>,
 }
@@ -105,7 +107,7 @@ struct EntryRecord {
 }
 
 impl RaftLog {
-    /// Opens the log in an existing directory and recovers its contents, which are empty on first start.
+    /// Opens the Raft log in an existing directory and recovers its contents, which are empty on first start.
     ///
     /// # Errors
     /// Fails if the directory is locked, quarantined, incomplete or corrupt.
@@ -137,8 +139,8 @@ impl RaftLog {
         Ok((RaftLog { directory: directory.into(), wal, contents, staged: None, _lock: lock }, recovered))
     }
 
-    /// Quarantines the log so that later processes refuse to open it. Returns the error that they will
-    /// report.
+    /// Writes a quarantine marker file, so that later scheduler processes refuse to open this Raft log.
+    /// Returns the error that they will report.
     pub fn quarantine(&self, reason: String) -> LogError {
         let path = self.directory.join(QUARANTINE_FILE);
         let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
@@ -152,17 +154,19 @@ impl RaftLog {
         LogError::Quarantined { path, reason }
     }
 
-    /// Returns the data directory, where snapshots are staged.
+    /// Returns the scheduler's data directory, where temporary Raft snapshot files are also written.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Registers a staged snapshot, so that saving the same snapshot later needs only a rename.
+    /// Registers a Raft snapshot that is already in a temporary file, so that saving the same snapshot later
+    /// needs only a rename.
     pub fn set_staged(&mut self, staged: StagedSnapshot) {
         self.staged = Some(staged);
     }
 
-    /// Persists the changes atomically. They are durable when this returns.
+    /// Atomically writes changes to the Raft log entries, hard state and snapshot. They are durable when this
+    /// returns.
     ///
     /// # Errors
     /// After an error, the changes may or may not be on disk.
@@ -206,7 +210,7 @@ impl RaftLog {
 }
 
 impl LogContents {
-    /// Appends entries, replacing existing entries with the same or a higher index.
+    /// Appends Raft log entries, replacing existing entries with the same or a higher index.
     fn extend(&mut self, entries: Vec<LogEntry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let kept = self.entries.partition_point(|entry| entry.index < first);

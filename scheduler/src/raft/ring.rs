@@ -1,34 +1,35 @@
-//! A ring buffer of recent state changes, so that a watch can resume from a log index.
+//! A ring buffer of recent cluster state changes, so that an API watch can resume from a Raft log index.
 
 use scheduler_core::Change;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Maximum number of changes retained in the ring buffer.
+/// Maximum number of recent cluster state changes retained, so that API watches can resume.
 const RING_CAPACITY: usize = 100_000;
 
-/// A ring buffer of which objects changed at which log index, oldest first.
+/// A ring buffer of which API objects changed at which Raft log index, oldest first, so that watches can
+/// resume.
 #[derive(Debug, Default)]
 pub struct ChangeRing {
-    /// Changes up to and including this index are no longer available.
+    /// Cluster state changes up to and including this Raft log index are no longer available.
     floor: u64,
     changes: VecDeque<(u64, Change)>,
 }
 
-/// A watch requested changes that are no longer in the ring buffer.
+/// An API watch tried to resume from a Raft log index whose changes are no longer retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("changes before index {floor} have been compacted; list again and watch from the returned index")]
 pub struct Compacted {
-    /// The oldest index from which a watch can resume.
+    /// The oldest Raft log index from which an API watch can resume.
     pub floor: u64,
 }
 
 impl ChangeRing {
-    /// Creates an empty ring that covers the changes after index `floor`.
+    /// Creates an empty ring buffer for the cluster state changes after Raft log index `floor`.
     pub fn new(floor: u64) -> ChangeRing {
         ChangeRing { floor, changes: VecDeque::new() }
     }
 
-    /// Records the changes made by the log entry at `index`.
+    /// Records the cluster state changes made by the Raft log entry at `index`.
     pub fn push(&mut self, index: u64, changes: impl IntoIterator<Item = Change>) {
         self.changes.extend(changes.into_iter().map(|change| (index, change)));
         while self.changes.len() > RING_CAPACITY {
@@ -38,7 +39,7 @@ impl ChangeRing {
         }
     }
 
-    /// Returns the objects that changed after `index`, without duplicates.
+    /// Returns the API objects that changed after Raft log index `index`, without duplicates.
     ///
     /// # Errors
     /// Fails if changes after `index` have already been evicted.

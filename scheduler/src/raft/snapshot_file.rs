@@ -9,17 +9,17 @@ use std::sync::Arc;
 const MAGIC: [u8; 8] = *b"DRAYSNP1";
 const PREFIX: &str = "snapshot-";
 
-/// An error reading or writing a snapshot file.
+/// An error reading or writing a Raft snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] WalError),
-    /// The snapshot file is corrupt.
+    /// The Raft snapshot file is corrupt.
     #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
     Corrupt {
         path: PathBuf,
-        /// The integrity check that failed.
+        /// The integrity check that the Raft snapshot file failed, such as "checksum mismatch".
         problem: String,
     },
 }
@@ -28,7 +28,7 @@ fn path_of(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{PREFIX}{number}"))
 }
 
-/// A snapshot written to a temporary file, which has no sequence number yet.
+/// A Raft snapshot written to a temporary file, which has no sequence number yet.
 #[derive(Debug)]
 pub struct StagedSnapshot {
     path: PathBuf,
@@ -36,8 +36,8 @@ pub struct StagedSnapshot {
 }
 
 impl StagedSnapshot {
-    /// Compresses a snapshot and syncs it to a temporary file. This can be slow, and may run on another
-    /// thread than the log's owner.
+    /// Compresses a Raft snapshot and syncs it to a temporary file. This can be slow, and may run on another
+    /// thread than the one that writes the Raft log.
     pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, SnapshotError> {
         let path = directory.join(format!("{PREFIX}{:08x}.new", crc32fast::hash(snapshot)));
         let packed =
@@ -53,13 +53,13 @@ impl StagedSnapshot {
         Ok(StagedSnapshot { path, snapshot: snapshot.clone() })
     }
 
-    /// Returns whether this file was written from the same `Arc` as `snapshot`. Equal contents are not
-    /// enough.
+    /// Whether this temporary Raft snapshot file was written from the very buffer `snapshot` (the same
+    /// `Arc`). Equal contents are not enough.
     pub fn is_of(&self, snapshot: &Arc<Vec<u8>>) -> bool {
         Arc::ptr_eq(&self.snapshot, snapshot)
     }
 
-    /// Durably renames the staged file to its final name with sequence number `number`.
+    /// Durably renames the temporary Raft snapshot file to its final name with sequence number `number`.
     pub fn commit(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
         let path = path_of(directory, number);
         std::fs::rename(&self.path, &path).map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
@@ -67,7 +67,7 @@ impl StagedSnapshot {
     }
 }
 
-/// Reads, verifies and decompresses the snapshot with sequence number `number`.
+/// Reads, verifies and decompresses the Raft snapshot file with sequence number `number`.
 pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, SnapshotError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
@@ -83,7 +83,7 @@ fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
     zstd::decode_all(packed).map_err(|e| e.to_string())
 }
 
-/// Removes all snapshot files except the one with sequence number `number`.
+/// Removes all Raft snapshot files except the one with sequence number `number`.
 pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError> {
     let kept = path_of(directory, number);
     for path in list(directory)?.into_iter().filter(|path| *path != kept) {
@@ -92,7 +92,7 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError>
     Ok(())
 }
 
-/// Lists all snapshot files, including staged ones.
+/// Lists all Raft snapshot files, including temporary ones.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
     let list =
         || std::fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect::<std::io::Result<Vec<_>>>();

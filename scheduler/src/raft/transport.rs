@@ -1,4 +1,4 @@
-//! The Raft transport: one gRPC stream of frames per peer scheduler.
+//! The Raft transport: one gRPC stream of frames (encoded Raft messages) per peer scheduler.
 //!
 //! ```text
 //! waiting --a frame--> connected --broken--> waiting (after a pause, the queue dropped)
@@ -16,23 +16,24 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-/// Maximum number of frames queued per peer.
+/// Maximum number of Raft messages queued per peer scheduler.
 const PEER_QUEUE_LEN: usize = 1024;
-/// Maximum number of frames buffered in a stream. Kept small, because they are lost when the stream breaks.
+/// Maximum number of Raft messages buffered in the gRPC stream to a peer. Kept small, because they are lost
+/// when the stream breaks.
 const STREAM_BUFFER_LEN: usize = 64;
-/// Delay between attempts to connect to a peer.
+/// Delay between attempts to connect to a peer scheduler.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Maximum size of a Raft frame. A whole snapshot must fit into one frame.
+/// Maximum size of one Raft message on the wire. A whole Raft snapshot must fit into one message.
 pub const FRAME_BYTES_MAX: usize = 512 << 20;
 
-/// A delivery event on the link to a peer, with the peer's Raft ID.
+/// A report on the delivery of Raft messages to a peer scheduler, with the peer's Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkEvent {
-    /// Frames to the peer were dropped.
+    /// Raft messages to the peer scheduler were dropped.
     Unreachable(u64),
-    /// A snapshot was handed to the network.
+    /// A Raft snapshot for the peer scheduler was handed to the network.
     SnapshotSent(u64),
-    /// A snapshot was dropped before it was sent.
+    /// A Raft snapshot for the peer scheduler was dropped before it was sent.
     SnapshotLost(u64),
 }
 
@@ -43,18 +44,19 @@ pub struct OutgoingMessage {
     pub to: u64,
     /// The encoded Raft message.
     pub bytes: Vec<u8>,
-    /// Whether the message is a snapshot, whose delivery or loss must be reported to Raft.
+    /// Whether the message is a Raft snapshot, whose delivery or loss must be reported to Raft.
     pub is_snapshot: bool,
 }
 
-/// The links to all Raft peers. Dropping the transport closes them.
+/// The gRPC connections to all Raft peers. Dropping the transport closes them.
 #[derive(Debug)]
 pub struct Transport {
     queues: BTreeMap<u64, mpsc::Sender<OutgoingMessage>>,
 }
 
 impl Transport {
-    /// Starts one link per channel. Each link reports delivery events to `events`.
+    /// Starts one sender of Raft messages per peer's gRPC channel. Each reports dropped messages, and sent or
+    /// lost Raft snapshots, to `events`.
     pub fn start(channels: BTreeMap<u64, Channel>, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
         let link = |(id, channel)| {
             let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
@@ -64,7 +66,8 @@ impl Transport {
         Transport { queues: channels.into_iter().map(link).collect() }
     }
 
-    /// Queues a message for its peer. Returns an event if the message was dropped immediately.
+    /// Queues a Raft message for its peer. If the message was dropped immediately, returns the failure to
+    /// report to Raft.
     pub fn send(&self, message: OutgoingMessage) -> Option<LinkEvent> {
         let (to, is_snapshot) = (message.to, message.is_snapshot);
         match self.queues.get(&to)?.try_send(message) {
@@ -92,7 +95,7 @@ impl Link {
         }
     }
 
-    /// Sends frames until the stream breaks or this scheduler shuts down.
+    /// Sends Raft messages to the peer until the gRPC stream breaks or this scheduler shuts down.
     async fn stream(&mut self, first: OutgoingMessage) {
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
         let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);

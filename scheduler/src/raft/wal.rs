@@ -19,7 +19,8 @@ use std::path::{Path, PathBuf};
 
 const MAGIC: [u8; 8] = *b"DRAYWAL2";
 const HEADER_BYTES: usize = 16;
-/// Number of bytes preallocated at a time. Small in tests, which create many files.
+/// Number of bytes by which the write-ahead log file is preallocated at a time. Small in tests, which create
+/// many files.
 const PREALLOCATE_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// An open write-ahead log file.
@@ -27,9 +28,9 @@ const PREALLOCATE_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 pub struct Wal {
     file: File,
     path: PathBuf,
-    /// File offset of the next frame.
+    /// File offset at which the next frame (checksummed record) is appended to the write-ahead log.
     end: u64,
-    /// File offset up to which space is preallocated.
+    /// File offset up to which space in the write-ahead log is preallocated with zeros.
     allocated: u64,
     sequence: u64,
     buffer: Vec<u8>,
@@ -41,13 +42,13 @@ pub enum WalError {
     /// A file system operation failed.
     #[error("failed to {operation} {path}")]
     Io {
-        /// The operation that failed, as a verb.
+        /// The file system operation that failed, as a verb.
         operation: &'static str,
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    /// The file doesn't start with the expected magic number.
+    /// The write-ahead log file doesn't start with the expected magic number.
     #[error(
         "{path} has the unsupported format {found:?} (expected {:?}); run the release that wrote it, or choose another \
         data_dir. Nothing was changed",
@@ -55,38 +56,39 @@ pub enum WalError {
     )]
     UnsupportedFormat {
         path: PathBuf,
-        /// The file's first bytes.
+        /// The write-ahead log file's first bytes, where the magic number should be.
         found: String,
     },
-    /// A frame before the last is corrupt, so acknowledged writes are lost.
+    /// A frame (checksummed record) of the write-ahead log is corrupt and isn't the last one, so acknowledged
+    /// writes are lost.
     #[error(
         "{path} is corrupt at byte {offset}: frame {sequence} fails its checksum although later frames are \
         intact, so acknowledged writes are lost; restore the file from a backup, or replace this scheduler"
     )]
     Corrupt {
         path: PathBuf,
-        /// Byte offset of the corrupt frame.
+        /// Byte offset of the corrupt record in the write-ahead log.
         offset: u64,
-        /// Sequence number of the corrupt frame.
+        /// Sequence number of the corrupt record in the write-ahead log.
         sequence: u64,
     },
-    /// A frame is larger than the format allows.
+    /// A record is larger than the write-ahead log's format allows.
     #[error("a record of {bytes} bytes is too large for {path}")]
     TooLarge { path: PathBuf, bytes: usize },
 }
 
-/// The result of [`Wal::open`].
+/// An opened write-ahead log and the records recovered from it. Returned by [`Wal::open`].
 pub struct OpenedWal {
     /// The WAL, ready for appending.
     pub wal: Wal,
-    /// Every intact frame's payload, in order.
+    /// The payload of every intact record in the write-ahead log, in order.
     pub payloads: Vec<Vec<u8>>,
-    /// Whether a torn write at the end of the file was truncated.
+    /// Whether a torn write at the end of the write-ahead log was truncated.
     pub torn: bool,
 }
 
 impl Wal {
-    /// Atomically creates or replaces the WAL at `path`, with `first` as its only frame.
+    /// Atomically creates or replaces the write-ahead log at `path`, with `first` as its only record.
     pub fn create(path: &Path, first: &[u8]) -> Result<Wal, WalError> {
         let new = path.with_extension("new");
         let open = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
@@ -100,7 +102,7 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Opens a WAL, reads all frames, and truncates a torn write at the end.
+    /// Opens a write-ahead log, reads all its records, and truncates a torn write at the end.
     ///
     /// # Errors
     /// Fails if the file is unreadable, has an unsupported format, or is corrupt.
@@ -131,7 +133,7 @@ impl Wal {
         Ok(OpenedWal { wal, payloads: scan.payloads, torn })
     }
 
-    /// Appends one frame and syncs it to disk.
+    /// Appends one frame (checksummed record) to the write-ahead log and syncs it to disk.
     ///
     /// # Errors
     /// After an error the frame may or may not be on disk, and the caller must stop. A failed fsync must not
@@ -150,7 +152,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns the used size of the file, excluding preallocated space.
+    /// Returns the used size of the write-ahead log file, excluding preallocated space.
     pub fn len_bytes(&self) -> u64 {
         self.end
     }
@@ -198,11 +200,12 @@ pub(super) fn io_error(operation: &'static str, path: &Path, cause: io::Error) -
 
 struct Scan {
     payloads: Vec<Vec<u8>>,
-    /// Offset of the end of the last intact frame.
+    /// Offset of the end of the last intact record in the write-ahead log.
     end: usize,
-    /// Sequence number of the next frame.
+    /// Sequence number that the write-ahead log's next record must have.
     sequence: u64,
-    /// Offset of the end of the intact frames, if anything but zeros follows them.
+    /// Offset of the end of the write-ahead log's intact records, if anything but zeros follows them, which
+    /// means a torn write or corruption.
     broken: Option<usize>,
 }
 
@@ -219,7 +222,8 @@ fn scan(bytes: &[u8]) -> Scan {
     scan
 }
 
-/// Returns whether `bytes` contains, at any offset, an intact frame with a sequence number above `sequence`.
+/// Returns whether `bytes` contains, at any offset, an intact write-ahead log record with a sequence number
+/// above `sequence`.
 fn has_later_frame(bytes: &[u8], sequence: u64) -> bool {
     // No frame can start within the trailing zeros.
     let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
@@ -237,8 +241,8 @@ fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER_BYTES]> {
     Some(header)
 }
 
-/// Parses the frame at the start of `bytes`, if it is intact. Empty frames are invalid, so zeros never parse
-/// as a frame.
+/// Parses the write-ahead log frame (checksummed record) at the start of `bytes`, if it is intact. Empty
+/// frames are invalid, so preallocated zeros never parse as a frame.
 fn frame(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (sequence, rest) = bytes.split_first_chunk::<8>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;

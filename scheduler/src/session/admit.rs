@@ -1,5 +1,5 @@
-//! Decides whether an agent may receive assignments from this scheduler's log. See
-//! [`scheduler_core::admission`].
+//! Decides whether a node agent may receive assignments from this scheduler, which is unsafe if its Raft log
+//! has lost entries. See [`scheduler_core::admission`].
 
 use super::SessionService;
 use crate::api::error::refusal_status;
@@ -11,13 +11,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// How long an agent is kept waiting while the leader collects the other nodes' log positions. Longer than
-/// the agent's retry delay, and shorter than its timeout.
+/// How long a node agent is kept waiting while a new leader collects the Raft log positions that the other
+/// nodes have seen, to check that its log has lost no entries. Longer than the agent's retry delay, and
+/// shorter than its timeout.
 const ADMISSION_WAIT: Duration = Duration::from_millis(1_500);
 
 impl SessionService {
-    /// Succeeds once this scheduler is the leader, serves agents, and has the log position that the node has
-    /// `seen`.
+    /// Admits a node agent's session. Succeeds once this scheduler is the Raft leader, is ready to serve
+    /// agents, and its Raft log contains the position that the node has `seen`.
     pub(super) async fn admit(&self, node: &NodeName, seen: Option<LogPosition>) -> Result<(), Status> {
         let handle = self.cluster.handle();
         let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
@@ -42,11 +43,12 @@ impl SessionService {
         }
         let serving = timeout(ADMISSION_WAIT, self.contacts.until_serving()).await;
         serving.map_err(|_| {
-            Status::unavailable("the leader is waiting for the other nodes to report their log positions")
+            Status::unavailable("the new leader is waiting for the other nodes to report their log positions, to check that its Raft log is complete")
         })
     }
 
-    /// Puts the cluster on hold because a node has seen a later log position than the leader has.
+    /// Puts the cluster on hold (blocks all changes), because a node has seen a later Raft log position than
+    /// the leader has, so the log must have lost entries.
     async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
         // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost entries.
         self.cluster.local_read_index().await?;

@@ -1,4 +1,5 @@
-//! The event loop of one agent session, which runs until either side disconnects.
+//! The leader's event loop for one node agent's session, which runs until the agent or the scheduler
+//! disconnects.
 
 use super::SessionService;
 use super::reports::PendingReports;
@@ -28,33 +29,36 @@ use wire::scheduler_message::Message;
 type SessionResponse = Result<wire::SchedulerMessage, Status>;
 type ResponseSender = mpsc::Sender<SessionResponse>;
 
-/// Interval for recomputing the assignment while the node lacks an image, because changes to an image's
-/// holders trigger no notification.
+/// Interval for recomputing a node's assignment while the node lacks a container image. This polls because a
+/// change in which nodes hold the image, and can supply it, triggers no notification.
 const IMAGE_SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of in-flight report proposals per node, including urgent ones.
+/// Maximum number of in-flight Raft proposals that carry one node's status reports, including urgent ones.
 const PROPOSALS_MAX: usize = 16;
 
 /// The state of one agent session.
 pub(super) struct ActiveSession {
     name: NodeName,
     session: u64,
-    /// The cluster version when the agent attached. The agent must reattach when the version rises, because
-    /// an older version may have ignored parts of its `Hello`.
+    /// The cluster version when the node agent opened this session. The agent must reconnect when the version
+    /// rises, because under an older version parts of its `Hello` message may have been ignored.
     level: ClusterVersion,
     cluster: Cluster,
     contacts: SessionRegistry,
     transfers: ProgressTracker,
     queue: ResponseSender,
-    /// The assignment last sent to the agent. `None` until the first full assignment is sent.
+    /// The assignment (everything that the node must run and know) last sent to the agent. `None` until the
+    /// first full assignment is sent.
     sent: Option<Assignment>,
-    /// Whether the agent has yet to fetch an image.
+    /// Whether the node agent has yet to fetch a container image that it needs.
     lacks_images: bool,
     pending_reports: PendingReports,
-    /// In-flight proposals of this node's reports.
+    /// In-flight Raft proposals that carry this node's status reports.
     proposals: FuturesUnordered<BoxFuture<'static, Result<AppliedCommand, ProposeError>>>,
-    /// The heartbeat that is waiting for a quorum to confirm leadership.
+    /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this scheduler
+    /// is still the leader.
     confirming: FuturesUnordered<BoxFuture<'static, Result<u64, RaftRequestError>>>,
-    /// Sequence number of the latest heartbeat whose confirmation hasn't started.
+    /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must precede its
+    /// acknowledgment hasn't started.
     unconfirmed: Option<u64>,
 }
 
@@ -175,7 +179,8 @@ impl ActiveSession {
         }
     }
 
-    /// Records migration progress from the responsible node: the source, or the target during post-copy.
+    /// Records a migration's transfer progress, if the reporting node is responsible for it: the migration's
+    /// source, or its target during post-copy.
     fn record_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
         for progress in progress.migrations {
             let (id, progress) = progress.try_into()?;
@@ -196,7 +201,7 @@ impl ActiveSession {
     /// agent opened a newer session, or the cluster version rose.
     fn superseded(&self) -> Status {
         if self.cluster.handle().status().is_leader {
-            Status::aborted("the session has ended; attach again")
+            Status::aborted("the node agent's session with the leader has ended; the agent must reconnect")
         } else {
             not_leader(self.cluster.leader_address().as_deref())
         }
@@ -218,8 +223,9 @@ impl ActiveSession {
         self.proposals.push(Box::pin(async move { cluster.propose_local(Command::new(0, op)).await }));
     }
 
-    /// Starts a leadership confirmation for the latest heartbeat, after that heartbeat's arrival. Only one
-    /// confirmation is in flight at a time.
+    /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's latest
+    /// heartbeat can be acknowledged. The check starts after that heartbeat's arrival, and only one is in
+    /// flight at a time.
     fn confirm(&mut self) {
         if !self.confirming.is_empty() {
             return;
@@ -233,8 +239,9 @@ impl ActiveSession {
         }
     }
 
-    /// Acknowledges a confirmed heartbeat. If the confirmation failed or the queue is full, sends nothing,
-    /// which is always safe.
+    /// Acknowledges a node's heartbeat once a Raft quorum has confirmed this scheduler's leadership. If that
+    /// failed or the send queue is full, sends nothing. That is always safe: the node's lease just isn't
+    /// renewed.
     fn acknowledge(&self, confirmed: Result<u64, RaftRequestError>) {
         if let Ok(sequence) = confirmed {
             let message = Message::HeartbeatAck(wire::HeartbeatAck { sequence });
@@ -242,8 +249,8 @@ impl ActiveSession {
         }
     }
 
-    /// Returns the next assignment message for the agent: the full assignment first, then diffs. `None` if
-    /// nothing changed.
+    /// Returns the next message with the node's assignment (everything that it must run and know): the full
+    /// assignment first, then diffs. `None` if nothing changed.
     fn next_assignment(&mut self) -> Option<wire::SchedulerMessage> {
         let checkpoint_assignments = self.contacts.checkpoint_assignments();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {
@@ -262,8 +269,8 @@ impl ActiveSession {
     }
 }
 
-/// Checks the result of a report proposal. An error ends the session, because the report may be lost; the
-/// agent reports everything again when it reattaches.
+/// Checks the result of proposing a node's status report to Raft. An error ends the agent's session, because
+/// the report may be lost; the agent reports everything again when it reconnects.
 fn check_proposal(result: Result<AppliedCommand, ProposeError>) -> Result<(), Status> {
     result?.result.map(|_| ()).map_err(refusal_status)
 }

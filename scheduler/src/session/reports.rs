@@ -1,4 +1,4 @@
-//! Batches an agent's reports into Raft commands.
+//! Batches a node agent's status reports into Raft commands.
 //!
 //! While one of a node's commands is in flight, further reports are batched, so a busy node costs few log
 //! entries. Reports that a frozen task waits for are proposed immediately.
@@ -14,9 +14,11 @@ use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::Op;
 
-/// Maximum number of image reports per log entry. Far more than any node has.
+/// Maximum number of container images that a node may report in one Raft log entry. Far more than any node
+/// has.
 const IMAGES_MAX: usize = 10_000;
-/// Maximum total size of pending reports. A node that exceeds it loses its session.
+/// Maximum total size of one node's status reports that are waiting to be proposed to Raft. A node that
+/// exceeds it loses its session.
 const PENDING_BYTES_MAX: usize = 8 << 20;
 /// Length to which status messages from a node are truncated.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
@@ -25,10 +27,11 @@ const MESSAGE_BYTES_MAX: usize = 4 << 10;
 const FAILURE_BYTES_MAX: usize = 16 << 10;
 const DIGEST_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 64;
-/// Maximum number of pending warnings. Further warnings appear only in the agent's log.
+/// Maximum number of a node's warnings waiting to be written to the Raft log. Further warnings appear only in
+/// the agent's own log.
 const WARNINGS_MAX: usize = 100;
 
-/// One node's reports that have not been proposed yet.
+/// One node's status reports that have not been proposed to Raft yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingReports {
     tasks: Vec<TaskReport>,
@@ -45,7 +48,7 @@ pub(super) struct PendingReports {
 }
 
 impl PendingReports {
-    /// Validates a report from the agent and adds it to the batch.
+    /// Validates a node agent's status report and adds it to the batch for the next Raft proposal.
     ///
     /// # Errors
     /// Returns the invalid field. The batch is then unchanged.
@@ -93,8 +96,8 @@ impl PendingReports {
         Ok(())
     }
 
-    /// Takes the batch as one command. Returns `None` if the batch is empty, or if a proposal is in flight
-    /// and nothing is urgent.
+    /// Takes a node's batched status reports as one Raft command. Returns `None` if there are none, or if a
+    /// proposal is in flight and no report is urgent.
     pub(super) fn take(&mut self, node: &NodeName, session: u64, in_flight: bool) -> Option<Op> {
         if in_flight && !self.urgent {
             return None;
@@ -134,7 +137,8 @@ impl PendingReports {
     }
 }
 
-/// Truncates all free-form text that would be stored in the replicated state.
+/// Truncates all free-form text in a node's status report that would be stored in the replicated cluster
+/// state.
 fn truncate_texts(report: &mut wire::Report) {
     use wire::checkpoint_report::Event;
     report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
@@ -160,7 +164,7 @@ fn truncate_texts(report: &mut wire::Report) {
     }
 }
 
-/// Returns whether a task stays frozen until this milestone is committed to the Raft log.
+/// Returns whether a migrating task stays frozen until this migration milestone is committed to the Raft log.
 fn blocks_frozen_task(milestone: &Milestone) -> bool {
     match milestone {
         Milestone::Restored | Milestone::Failed { .. } => true,

@@ -1,5 +1,5 @@
-//! Converts a bind mount of project files into a Config, or into a Secret if any file is `.env` or not
-//! world-readable.
+//! Converts a Compose bind mount of files in the project directory into a Config, or into a Secret if any
+//! file is `.env` or not world-readable.
 
 use super::mounts::Mount;
 use super::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
@@ -10,9 +10,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Maximum number of files copied for one bind mount.
+/// Maximum number of files copied into a Config or Secret to replace one Compose bind mount.
 const FILES_MAX: usize = 64;
-/// Git metadata and placeholder files, which are not copied.
+/// Git metadata and placeholder files, which are skipped when a bind mount's files are copied to the cluster.
 const IGNORED_FILES: [&str; 4] = [".git", ".gitkeep", ".gitignore", ".keep"];
 
 struct SourceFile {
@@ -26,7 +26,8 @@ pub(super) fn is_empty(path: &Path) -> bool {
     matches!(path.try_exists(), Ok(false)) || list(path).is_ok_and(|files| files.is_empty())
 }
 
-/// Copies the files at `source`, and returns the entries for the container's `files`.
+/// Copies the bind-mounted files at `source` into a Config or Secret, and returns the entries of the
+/// container's `files` list that mount them.
 pub(super) fn convert(
     cx: &mut Context<'_>,
     service: &Service<'_>,
@@ -64,8 +65,8 @@ pub(super) fn convert(
 }
 
 impl SourceFile {
-    /// Returns the mode of the copy. It is world-readable because the original owner is meaningless in the
-    /// container.
+    /// Returns the permission bits that this file gets in the container. It is world-readable there because
+    /// its owner on the host is meaningless in the container.
     fn mode(&self) -> &'static str {
         if self.mode & 0o100 == 0 { "0444" } else { "0555" }
     }

@@ -1,4 +1,5 @@
-//! Converts a service's container settings: image, command, limits, privileges and health check.
+//! Converts a Compose service's container settings to manifest fields: image, command, limits, privileges and
+//! health check.
 
 use super::units::{self, Converter};
 use super::{Context, ConvertStep, Service, copy_fields, mounts, objects, ports, sanitize_name};
@@ -59,8 +60,8 @@ const PULL_POLICIES: [(&str, &str); 8] = [
 
 /// Docker's default `interval` and `timeout` for a health check.
 const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum health check start period. Docker never stops an unhealthy container, so many Compose files give a
-/// database too little time to start.
+/// Minimum health check start period. Dray stops unhealthy containers but Docker never does, so many Compose
+/// files give a database too little time to start.
 const START_PERIOD_MIN: Duration = Duration::from_secs(300);
 /// Maximum `failureThreshold` of a probe.
 const FAILURE_THRESHOLD_MAX: u64 = 100;

@@ -1,4 +1,5 @@
-//! Converts a service's workload settings: replicas, placement, restart policy and update policy.
+//! Converts a Compose service's workload settings to manifest fields: replicas, placement, restart policy and
+//! update policy.
 
 use super::{Context, ConvertStep, Service, copy_fields, units};
 use crate::PROJECT_LABEL;
@@ -71,7 +72,7 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
     Ok(())
 }
 
-/// Converts the short `restart` syntax, such as `always` or `on-failure:3`.
+/// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart policy.
 fn short_restart(node: &Node) -> Result<Node> {
     let modes = [
         ("no", "never"),
@@ -143,8 +144,8 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
     Ok(())
 }
 
-/// Copies the labels that are valid in Dray. Most others configure tools that query the Docker API, such as
-/// Traefik.
+/// Copies a Compose service's labels to the workload, skipping those that are invalid in Dray. Most of those
+/// configure tools that query the Docker API, such as Traefik.
 pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut Node) -> Result {
     let fits =
         |text: &str| text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));

@@ -10,7 +10,7 @@ use crate::node::{Node, Result};
 use crate::report::Diagnostics;
 use crate::{DependencyCondition, WorkloadDependency};
 
-/// Service keys that apply to the whole task rather than to one container.
+/// Compose service keys that apply to the whole task rather than to one container.
 const TASK_LEVEL_KEYS: [&str; 9] = [
     "restart",
     "scale",
@@ -24,13 +24,13 @@ const TASK_LEVEL_KEYS: [&str; 9] = [
 ];
 
 pub(super) struct ServiceGroup<'a> {
-    /// Name of the workload generated for the group.
+    /// Name of the workload generated for this group of Compose services.
     pub(super) name: String,
-    /// The services of the group, in dependency order.
+    /// The Compose services that become containers of one task, in dependency order.
     pub(super) members: Vec<&'a Service<'a>>,
 }
 
-/// Partitions the services into groups, returned in dependency order.
+/// Partitions the Compose services into groups that each become one workload, returned in dependency order.
 pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
     let mut sets: Vec<Vec<usize>> = Vec::new();
     for (at, service) in services.iter().enumerate() {
@@ -63,8 +63,8 @@ fn must_share_task(service: &Service<'_>, earlier: &Service<'_>) -> bool {
         || service.dependencies.iter().any(|need| need.shares_task && need.on == earlier.name)
 }
 
-/// Picks the primary service: the first one, preferring long-running services and then those without a
-/// profile.
+/// Picks the Compose service that gives a workload its name and policies: the first one, preferring
+/// long-running services and then those without a profile.
 fn primary_service<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
     services.min_by_key(|service| (service.runs_to_completion, service.node.find("profiles").is_some()))
 }
@@ -74,8 +74,8 @@ impl<'a> ServiceGroup<'a> {
         self.members.iter().copied().filter(|service| service.is_active)
     }
 
-    /// Returns the service whose policies apply to the workload, or `None` if no service in the group is
-    /// active.
+    /// Returns the Compose service whose restart, update and placement policies apply to the whole workload,
+    /// or `None` if the active profiles enable none of the workload's services.
     pub(super) fn main(&self) -> Option<&'a Service<'a>> {
         primary_service(self.active())
     }
@@ -89,14 +89,16 @@ impl<'a> ServiceGroup<'a> {
         service.runs_to_completion && !(self.is_job() && self.names().last() == Some(&service.name))
     }
 
-    /// Whether another service in the group waits for `service` to become healthy.
+    /// Whether another Compose service in the same task waits for `service` to become healthy.
     pub(super) fn is_awaited(&self, service: &Service<'_>) -> bool {
         let mut needs = self.active().flat_map(|other| &other.dependencies);
         !service.runs_to_completion
             && needs.any(|need| need.on == service.name && need.condition == DependencyCondition::Healthy)
     }
 
-    /// Returns the active services in manifest order. A task's first container starts last.
+    /// Returns the enabled Compose services in the order of the manifest's container list. A task's first
+    /// container starts last, so if one service waits for another, the last long-running one moves to the
+    /// front.
     pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
         let mut all: Vec<_> = self.active().collect();
         let has_order = all.iter().any(|service| self.is_awaited(service));
@@ -107,7 +109,7 @@ impl<'a> ServiceGroup<'a> {
         all
     }
 
-    /// Returns the group's dependencies on other workloads.
+    /// Returns the dependencies (`depends_on`) of this group of Compose services on other workloads.
     pub(super) fn needs(&self, groups: &[ServiceGroup<'_>]) -> Vec<WorkloadDependency> {
         let outside = self
             .active()
@@ -123,8 +125,8 @@ impl<'a> ServiceGroup<'a> {
         needs.collect()
     }
 
-    /// Reports the settings that are ignored or unsupported because the group's services share one workload
-    /// spec.
+    /// Reports the Compose settings that are ignored or unsupported because this group's services share one
+    /// workload spec.
     pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Diagnostics) {
         let replicas = spec.find("replicas").or(spec.find("job.completions"));
         if replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {

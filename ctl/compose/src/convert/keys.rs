@@ -6,7 +6,8 @@
 use crate::node::{Node, Result, Value, suggestion};
 use crate::report::Diagnostics;
 
-/// Keys that are converted or have no runtime effect, by section. `*` matches any list item or name.
+/// Compose keys that are converted to manifest fields or have no runtime effect, by section. `*` matches any
+/// list item or name.
 const SUPPORTED: &[(&str, &str)] = &[
     ("", "version name services networks volumes secrets configs"),
     ("networks.*", "name driver external internal attachable labels enable_ipv4"),
@@ -45,7 +46,8 @@ const SUPPORTED: &[(&str, &str)] = &[
     ("service.deploy.placement", "constraints"),
 ];
 
-/// Rows of section, space-separated keys, and the reason shown to the user.
+/// A table of ignored or rejected Compose keys. Each row has the section, the space-separated keys, and the
+/// reason shown to the user.
 type Reasons = &'static [(&'static str, &'static str, &'static str)];
 
 const IGNORED: Reasons = &[
@@ -130,7 +132,7 @@ const REFUSED: Reasons = &[
     ("service.deploy.resources.reservations", "devices generic_resources", NO_DEVICES),
 ];
 
-/// Validates the keys of every top-level section except `services`.
+/// Validates the keys of every top-level section of a Compose file except `services`.
 pub(super) fn check_project(root: &Node, report: &mut Diagnostics) -> Result {
     check(root, "", report);
     for (section, usual) in [("networks", &["bridge", "overlay"][..]), ("volumes", &["local"])] {
@@ -168,7 +170,7 @@ fn check(node: &Node, section: &str, report: &mut Diagnostics) {
     }
 }
 
-/// Reports a key that isn't converted as ignored, unsupported or unknown.
+/// Reports a Compose key that has no manifest equivalent as ignored, unsupported or unknown.
 fn report_unconverted(section: &str, key: &str, value: &Node, report: &mut Diagnostics) {
     let rows = |table: Reasons| table.iter().filter(move |(known, ..)| *known == section);
     let reason = |table| rows(table).find(|(_, keys, _)| has(keys, key)).map(|(.., reason)| reason);

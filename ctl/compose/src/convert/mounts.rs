@@ -1,5 +1,6 @@
-//! Converts `volumes` and `tmpfs`. Tasks don't run on the machine that has the Compose file, so a bind mount
-//! is converted according to its source.
+//! Converts a Compose service's `volumes` and `tmpfs`. Tasks don't run on the machine that has the Compose
+//! file, so a bind mount becomes a volume, a Config or Secret, or a host path, depending on what its source
+//! path is.
 
 use super::container::build_context;
 use super::{Context, Service, bind_files, copy_fields, is_external, sanitize_name, units};
@@ -10,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// Node disk space reserved for a volume that has no explicit size.
 const DEFAULT_RESERVE: &str = "256Mi";
 
-/// One entry of a service's `volumes`.
+/// One entry of a Compose service's `volumes`.
 #[derive(Clone)]
 pub(super) struct Mount<'a> {
     pub(super) node: &'a Node,
@@ -21,22 +22,25 @@ pub(super) struct Mount<'a> {
 
 #[derive(Clone, PartialEq)]
 enum MountSource<'a> {
-    /// A volume defined in the top-level `volumes`.
+    /// A named volume, defined in the Compose file's top-level `volumes`.
     Named(&'a str),
     Anonymous,
-    /// A missing or empty project directory. Assumed to be a data directory and converted to a volume.
+    /// A bind mount of a missing or empty directory in the Compose project. Assumed to be a data directory
+    /// and converted to a volume.
     Empty(PathBuf),
-    /// A project file or directory, which is copied into a Config or Secret.
+    /// A bind mount of a file or directory in the Compose project. Its contents are copied into a Config or
+    /// Secret.
     Files(PathBuf),
-    /// The image's build context directory.
+    /// A bind mount of the directory that the service's container image is built from. It is ignored with a
+    /// warning.
     BuildContext,
-    /// An absolute path outside the project, treated as a host path on the node.
+    /// A bind mount of an absolute path outside the Compose project, treated as a host path on the node.
     HostPath(PathBuf),
     Tmpfs,
 }
 
 impl Mount<'_> {
-    /// Whether Docker would share this volume between all replicas.
+    /// Whether Docker would share this volume between all replicas of the Compose service.
     pub(super) fn is_named_volume(&self) -> bool {
         matches!(self.source, MountSource::Named(_) | MountSource::Empty(_))
     }
@@ -57,7 +61,7 @@ impl Mount<'_> {
     }
 }
 
-/// Parses the service's own `volumes`, excluding `volumes_from`.
+/// Parses a Compose service's own `volumes`, excluding `volumes_from`.
 pub(super) fn parse(service: &Node) -> Result<Vec<Mount<'_>>> {
     let mount = |node| {
         let source = source(node, service)?;
@@ -71,7 +75,7 @@ pub(super) fn parse(service: &Node) -> Result<Vec<Mount<'_>>> {
     service.items_at("volumes")?.iter().map(mount).collect()
 }
 
-/// Returns the mounts that a service inherits through `volumes_from`.
+/// Returns the mounts that a Compose service inherits from other services through `volumes_from`.
 pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result<Vec<Mount<'a>>> {
     let mut found = Vec::new();
     for from in service.node.items_at("volumes_from")? {
@@ -185,8 +189,8 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     Ok(())
 }
 
-/// Returns the name of the volume that replaces a bind-mounted directory. The name doesn't depend on the
-/// project's location.
+/// Returns the name of the volume that replaces a bind-mounted directory. The name stays the same if the
+/// Compose project's directory is moved.
 fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
     let source = mount.node.required("source")?;
     let names_a_file =
@@ -225,7 +229,8 @@ fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node)
     Ok(())
 }
 
-/// Converts the items of `tmpfs`, each written as `PATH[:OPTION,...]`.
+/// Converts the items of a Compose service's `tmpfs`, each written as `PATH[:OPTION,...]`, to the container's
+/// tmpfs mounts.
 pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     for item in service.node.items_at("tmpfs")? {
         let (path, options) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));

@@ -44,7 +44,7 @@ pub(super) fn connect(
     Ok(())
 }
 
-/// Returns the networks that a service joins, each with the service's settings for it.
+/// Returns the Compose networks that a service joins, each with the service's settings for it.
 fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     let mode = service.node.text_at("network_mode").unwrap_or_default().unwrap_or_default();
     match service.node.entries_at("networks").unwrap_or_default() {
@@ -54,7 +54,8 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     }
 }
 
-/// Adds every service on the `own` networks to `hostAliases`, and returns the names of their workloads.
+/// Adds every Compose service that is on one of the `own` networks to the spec's `hostAliases`, so that its
+/// name resolves. Returns the names of those services' workloads.
 fn add_peer_aliases<'g>(
     own: &BTreeSet<&str>,
     groups: &'g [ServiceGroup<'_>],
@@ -83,7 +84,8 @@ fn add_peer_aliases<'g>(
     Ok(peers.iter().map(|(workload, ..)| *workload).collect())
 }
 
-/// Converts `links` and `external_links`, each written as `NAME[:ALIAS]`, to host aliases.
+/// Converts a Compose service's `links` and `external_links`, each written as `NAME[:ALIAS]`, to host
+/// aliases.
 fn links(service: &Service<'_>, groups: &[ServiceGroup<'_>], spec: &mut Node) -> Result {
     for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
         let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));

@@ -1,5 +1,5 @@
-//! Converts a service's `secrets`, `configs` and environment, and generates the Secrets and Configs that back
-//! them.
+//! Converts a Compose service's `secrets`, `configs` and environment, and generates the Secrets and Configs
+//! that back them.
 
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
 use crate::node::{Node, Result, Value};
@@ -17,7 +17,8 @@ pub(super) enum DataKind {
 }
 
 impl DataKind {
-    /// The manifest field with which a container references an object of this kind.
+    /// The name of the manifest field (`secret` or `config`) with which a container references a Secret or
+    /// Config.
     pub(super) fn field(self) -> &'static str {
         match self {
             DataKind::Secret => "secret",
@@ -78,7 +79,7 @@ pub(super) fn key_for(name: &str) -> String {
     }
 }
 
-/// Converts `secrets` and `configs` of a service.
+/// Converts a Compose service's `secrets` and `configs` to files mounted in its container.
 pub(super) fn secrets_and_configs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     for (section, kind) in [("secrets", DataKind::Secret), ("configs", DataKind::Config)] {
         for reference in service.node.items_at(section)? {
@@ -103,7 +104,8 @@ pub(super) fn secrets_and_configs(cx: &mut Context<'_>, service: &Service<'_>, t
     Ok(())
 }
 
-/// Generates the Secret or Config for a top-level definition, unless it is external. Returns `NAME/KEY`.
+/// Generates the Secret or Config for an entry of the Compose file's top-level `secrets` or `configs`, unless
+/// it is `external`. Returns the reference to its value, `NAME/KEY`.
 fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -> Result<String> {
     if is_external(definition)? {
         let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
@@ -130,8 +132,8 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
     cx.store((kind, &cx.qualified_name(name)), &key_for(name), bytes, definition)
 }
 
-/// Converts `env_file` and `environment`. Values that look sensitive go into a Secret so that the workload
-/// spec doesn't expose them.
+/// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that look
+/// sensitive go into a Secret so that the workload spec doesn't expose them.
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut variables = from_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());

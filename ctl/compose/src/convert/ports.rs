@@ -1,5 +1,5 @@
-//! Converts `ports`. A published port listens on every address of every node, so a port bound to a specific
-//! host address is never published.
+//! Converts a Compose service's `ports`. In Dray a published port listens on every address of every node, so
+//! a port that the Compose file binds to one host address is not published, to avoid exposing it more widely.
 
 use super::{Context, Service, ServiceGroup, sanitize_name};
 use crate::node::{Node, Result};
@@ -80,7 +80,8 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
     Ok(ports.collect())
 }
 
-/// Returns the node ports to publish, or `None` if the entry is not published.
+/// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it publishes
+/// none.
 fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
     let address = written.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
     let address: IpAddr =

@@ -1,4 +1,5 @@
-//! Determines which services of a project are active, and sorts them in dependency order.
+//! Determines which services of a Compose project are enabled by the selected profiles, and sorts the
+//! services in dependency order.
 
 use super::mounts::{self, Mount};
 use super::{Context, keys};
@@ -8,22 +9,22 @@ use crate::node::{Node, Result, suggestion};
 pub(super) struct Service<'a> {
     pub(super) name: &'a str,
     pub(super) node: &'a Node,
-    /// Whether the selected profiles enable the service.
+    /// Whether the selected Compose profiles enable the service.
     pub(super) is_active: bool,
-    /// Whether another service waits for this one to complete.
+    /// Whether another Compose service waits for this one to exit (`service_completed_successfully`).
     pub(super) runs_to_completion: bool,
     pub(super) dependencies: Vec<Dependency<'a>>,
     pub(super) mounts: Vec<Mount<'a>>,
 }
 
-/// A reference from one service to another, through `depends_on`, `links`, `volumes_from`, `network_mode` or
-/// `pid`.
+/// A dependency of one Compose service on another, through `depends_on`, `links`, `volumes_from`,
+/// `network_mode` or `pid`.
 pub(super) struct Dependency<'a> {
     pub(super) on: &'a str,
     pub(super) node: &'a Node,
     pub(super) condition: DependencyCondition,
     pub(super) required: bool,
-    /// Whether the two services share a network or PID namespace.
+    /// Whether the two Compose services share a network or PID namespace, and so must run in one task.
     pub(super) shares_task: bool,
 }
 
@@ -33,7 +34,7 @@ const CONDITIONS: [(&str, DependencyCondition); 3] = [
     ("service_completed_successfully", DependencyCondition::Completed),
 ];
 
-/// Returns the services of all profiles, in dependency order.
+/// Returns all services of the Compose project, including those of inactive profiles, in dependency order.
 pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     let root = &cx.merged.root;
     let written = root.entries_at("services")?.iter();

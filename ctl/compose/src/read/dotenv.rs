@@ -35,7 +35,7 @@ pub(crate) fn parse_raw(text: &str) -> Variables {
     lines.filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect()
 }
 
-/// Consumes one comment or variable definition from the start of `rest`.
+/// Consumes one comment or variable definition from the start of `rest`, the unparsed part of an env file.
 fn statement(rest: &mut &str, known: &Variables) -> std::result::Result<Option<(String, String)>, String> {
     if rest.starts_with('#') {
         take_until(rest, &['\n']);
@@ -70,7 +70,8 @@ fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
     taken
 }
 
-/// Consumes a quoted, possibly multi-line value. Literal dollar signs are escaped as `$$`.
+/// Consumes a quoted, possibly multi-line value of an env file. In the result, literal dollar signs are
+/// escaped as `$$` so that interpolation leaves them alone.
 fn quoted(rest: &mut &str, quote: char) -> Option<String> {
     let (mut chars, mut value) = (rest[1..].chars(), String::new());
     loop {

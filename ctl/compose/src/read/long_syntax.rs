@@ -1,11 +1,11 @@
-//! Expands the short syntax of service keys to the long syntax, so that merging and conversion handle only
-//! one form.
+//! Expands the short syntax of Compose service keys to the long syntax, so that merging and conversion handle
+//! only one form.
 
 use crate::node::{Node, Result, Value, normalize_path};
 use crate::report::Diagnostics;
 use std::path::Path;
 
-/// Expands one value to its long syntax, in place.
+/// Expands one Compose value from its short syntax to its long syntax, in place.
 type Rewrite = fn(&mut Node) -> Result;
 
 const FORMS: &[(&str, Rewrite)] = &[
@@ -66,7 +66,7 @@ fn depends_on(node: &mut Node) -> Result {
     Ok(())
 }
 
-/// Rewrites each item of a list. A single value becomes a list first.
+/// Applies `rewrite` to each item of a YAML list. A single value becomes a one-item list first.
 fn each(node: &mut Node, rewrite: Rewrite) -> Result {
     if let Ok(text) = node.text() {
         node.value = node.with_texts([text]).value;
@@ -75,7 +75,8 @@ fn each(node: &mut Node, rewrite: Rewrite) -> Result {
     node.children_mut().into_iter().try_for_each(rewrite)
 }
 
-/// Expands a secret or config reference and makes its `target` absolute, relative to `dir`.
+/// Expands an entry of a Compose service's `secrets` or `configs` to the long syntax, and resolves a relative
+/// `target` path against `dir`.
 fn file_reference(item: &mut Node, dir: &str) -> Result {
     wrap_in_map(item, "source")?;
     let target = item.find("target").unwrap_or(item.required("source")?);

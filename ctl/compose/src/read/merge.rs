@@ -7,7 +7,7 @@ pub(crate) fn merge(base: &mut Node, over: Node) {
     merge_at("", base, over);
 }
 
-/// Recursively removes the values tagged `!reset`.
+/// Recursively removes the YAML values that have Compose's `!reset` tag.
 pub(super) fn remove_reset(node: &mut Node) {
     match &mut node.value {
         Value::Map(entries) => entries.retain(|(_, value)| value.merging != MergeMode::Reset),

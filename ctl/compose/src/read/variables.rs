@@ -4,10 +4,10 @@ use crate::Variables;
 use crate::node::{Node, Value};
 use crate::report::Diagnostics;
 
-/// Maximum nesting depth of braces in an interpolation.
+/// Maximum nesting depth of braces in a `${...}` variable interpolation.
 const NESTING_MAX: usize = 32;
 
-/// Interpolates variables in all values of a tree. Keys are left unchanged.
+/// Interpolates `${NAME}` variables in all values of a YAML tree. Keys are left unchanged.
 pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut Diagnostics) {
     if let Value::Text(text) | Value::Plain(text) = &mut node.value {
         match expand(text, variables) {

@@ -5,7 +5,7 @@ use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum size of a parsed tree in bytes, counting every alias expansion.
+/// Maximum size of a parsed YAML tree in bytes, counting every expansion of a YAML alias.
 const TREE_BYTES_MAX: usize = 16 << 20;
 /// Maximum nesting depth of YAML values.
 const DEPTH_MAX: usize = 32;
@@ -34,8 +34,8 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
     Ok(builder.documents)
 }
 
-/// Finds a tab in the indentation of the error's line or the next one, since the parser may report the value
-/// before the tab.
+/// Looks for a tab in the indentation of the line of a YAML syntax error. The next line is checked too,
+/// because the parser may report the error at the value that precedes the tab.
 fn tab_near(place: &SourceLocation, text: &str) -> Option<SourceLocation> {
     let mut lines = text.lines().zip(1..).skip(place.line.saturating_sub(1)).take(2);
     lines.find_map(|(text, line)| {
@@ -48,7 +48,7 @@ fn tab_near(place: &SourceLocation, text: &str) -> Option<SourceLocation> {
 struct Builder {
     documents: Vec<Node>,
     open: Vec<PartialNode>,
-    /// Anchored values and their sizes in bytes, by anchor ID.
+    /// The values of YAML anchors (`&name`) and their sizes in bytes, by anchor ID.
     anchors: BTreeMap<usize, (Node, usize)>,
     bytes: usize,
 }
@@ -122,7 +122,7 @@ fn merging(tag: Option<&Tag>, place: &SourceLocation) -> Result<MergeMode> {
     }
 }
 
-/// Pairs up a map's keys and values. Explicit keys override those merged in with `<<`.
+/// Pairs up a YAML mapping's alternating keys and values. Explicit keys override those merged in with `<<`.
 fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
     let (mut entries, mut inherited) = (Vec::new(), Vec::new());
     let mut lines = BTreeMap::new();

@@ -19,15 +19,15 @@ use std::io::Write;
 /// Selects which of a Compose project's images are built.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum BuildPolicy {
-    /// Build nothing, for dry runs and diffs.
+    /// Build no container images, for dry runs and diffs.
     Never,
     /// Build only the images that the cluster doesn't have.
     IfMissing,
     Always,
 }
 
-/// Checks ownership, prints the Compose project's warnings and builds its images. Does nothing without a
-/// Compose file.
+/// Prepares to apply a Compose project: checks that no unrelated object has one of its names, prints its
+/// warnings and builds its container images. Does nothing without a Compose file.
 pub(crate) async fn prepare(
     client: &Client,
     manifests: &mut Manifests,
@@ -57,8 +57,8 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// Rejects a project whose object names are used by objects outside it. Warns about orphaned workloads, which
-/// are no longer in the project's files.
+/// Rejects a Compose project if one of its workload, secret or config names is taken by an object outside the
+/// project. Warns about orphaned workloads, which are no longer in the project's files.
 pub(crate) async fn check_owner(
     client: &Client,
     manifests: &Manifests,
@@ -132,7 +132,8 @@ pub(crate) async fn wait_for_dependencies(
     Ok(())
 }
 
-/// Reruns a job whose last run failed. Otherwise the services that depend on it could never start.
+/// Reruns a Compose project's job if its last run failed. Otherwise the services that depend on it could
+/// never start.
 pub(crate) async fn retry_failed(
     client: &Client,
     response: &mut ApplyWorkloadResponse,
@@ -149,15 +150,15 @@ pub(crate) async fn retry_failed(
     Ok(())
 }
 
-/// Whether a warning is expected for a Compose project, whose `allowFrom` lists may name workloads that are
-/// applied later.
+/// Whether a scheduler's warning can be hidden because it is normal for a Compose project: a network policy
+/// (`allowFrom`) names a workload that doesn't exist yet, since it is applied later.
 pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
     response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
         && warning.starts_with("allowFrom: workload ")
 }
 
-/// Returns the cluster's image, building it if the policy requires. Returns `None` if it is missing and
-/// building is disabled.
+/// Returns the container image for a Compose `build` section, first building it if `policy` requires. Returns
+/// `None` if the cluster lacks the image and building is disabled.
 async fn ensure_image(
     client: &Client,
     wanted: &dray_compose::ImageBuild,

@@ -1,9 +1,9 @@
 //! Reassigns a Compose project's named volumes to the workloads that now mount them, before the project is
 //! applied.
 //!
-//! In Compose, a named volume belongs to the project; in Dray, it belongs to a workload's slot. Editing the
-//! project can change which workload that is, for example by renaming a service or adding one that merges two
-//! others.
+//! In Compose, a named volume belongs to the project; in Dray, it belongs to one replica of a workload, such
+//! as `db-0`. Editing the project can change which workload that is, for example by renaming a service or
+//! adding one that merges two others.
 //!
 //! ```text
 //! delete the workloads involved (volumes stay) -> move the volumes of one task to one node -> attach them -> apply
@@ -30,11 +30,12 @@ type Mounts<'a> = (&'a str, Vec<&'a str>);
 pub(super) struct VolumeHandover {
     from: VolumeId,
     to: VolumeId,
-    /// The node that will hold all volumes of the receiving task.
+    /// The node to move the volume to, so that all volumes of the task that receives it are on one node.
     node: String,
 }
 
-/// Plans the volume handovers, and prints which volumes will be reassigned or created.
+/// Determines which of a Compose project's volumes must be reassigned to another workload, and prints which
+/// volumes will be reassigned or created.
 pub(super) async fn plan(
     client: &Client,
     project: &str,
@@ -111,8 +112,8 @@ fn plan_handovers(
     Ok(handovers)
 }
 
-/// Deletes the workloads that lose or gain a volume, then reassigns the volumes. The caller applies the
-/// project afterwards.
+/// Deletes the workloads that lose or gain a volume, then reassigns the volumes. The caller recreates the
+/// workloads afterwards by applying the Compose project.
 pub(super) async fn perform(
     client: &Client,
     handovers: &[VolumeHandover],

@@ -5,10 +5,11 @@ use std::str::FromStr;
 /// Scans terminal input for the detach key sequence.
 #[derive(Debug, Clone)]
 pub(super) struct DetachKeys {
-    /// The sequence as written on the command line, such as `ctrl-p,ctrl-q`.
+    /// The detach key sequence as written on the command line, such as `ctrl-p,ctrl-q`.
     pub(super) text: String,
     keys: Vec<u8>,
-    /// The prefix of the sequence typed so far, held back until later input completes or breaks the match.
+    /// The part of the detach key sequence typed so far. It is withheld from the container until later input
+    /// completes or breaks the match.
     pending: Vec<u8>,
 }
 

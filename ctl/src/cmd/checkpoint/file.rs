@@ -19,7 +19,7 @@ use tokio::fs::{File, OpenOptions};
 use tokio::io::AsyncWriteExt;
 use tonic::Streaming;
 
-/// Maximum size of a gRPC message in the export stream.
+/// Maximum size of a gRPC message in the stream that downloads a checkpoint file.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 const CHECKPOINT_EXTENSION: &str = "ckpt";
 
@@ -52,8 +52,8 @@ pub(super) async fn export(
     Ok(out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?)
 }
 
-/// Writes the chunks to a file with mode 0600, because task memory may contain secrets. Returns the size in
-/// bytes.
+/// Writes a downloaded checkpoint to a file with mode 0600, because task memory may contain secrets. Returns
+/// the size in bytes.
 async fn receive(mut chunks: Streaming<CheckpointChunk>, path: &Path, out: &Printer) -> anyhow::Result<u64> {
     let writing = || format!("failed to write {}", path.display());
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).await;
@@ -124,7 +124,7 @@ async fn send(
     imported.with_context(|| format!("failed to import {}", path.display()))
 }
 
-/// Shared slot for the read error that ended an upload stream.
+/// Holds the file read error that ended a checkpoint upload, because the gRPC request stream can't return it.
 #[derive(Clone, Default)]
 struct ReadErrorSlot(Arc<Mutex<Option<std::io::Error>>>);
 
@@ -138,7 +138,8 @@ impl ReadErrorSlot {
     }
 }
 
-/// Builds the import request stream: the checkpoint name, followed by the file's chunks.
+/// Builds the gRPC request stream that uploads a checkpoint file: the checkpoint name, followed by the file's
+/// chunks.
 fn messages(
     name: &str,
     file: File,

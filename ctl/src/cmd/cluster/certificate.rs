@@ -100,8 +100,8 @@ pub(crate) fn issue(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the directory for a peer's certificate. Schedulers, nodes and users get separate subdirectories,
-/// because a node and a user may share a name.
+/// Returns the directory for the certificate of a scheduler, node or user. The three kinds get separate
+/// subdirectories, because a node and a user may share a name.
 fn certificate_dir(peer: &Peer, dir: &Path) -> PathBuf {
     match peer {
         Peer::Scheduler(id) => dir.join("scheduler").join(id.to_string()),

@@ -12,7 +12,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Mode of the archive and its entries: accessible only to the owner.
+/// File mode of the support bundle's archive and of the files in it: accessible only to the owner.
 const ARCHIVE_MODE: u32 = 0o600;
 
 /// A `tar.gz` archive that is being written.
@@ -35,7 +35,8 @@ impl Drop for TempFile {
 }
 
 impl BundleArchive {
-    /// Creates an archive whose entries are all under the directory `root_dir`.
+    /// Creates a support bundle archive that will be saved as `to`, with all its entries under the directory
+    /// `top`.
     pub(super) fn create(to: &Path, top: &str, now_s: u64) -> Result<BundleArchive> {
         if to.symlink_metadata().is_ok() {
             return already_exists(to);

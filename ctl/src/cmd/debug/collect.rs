@@ -32,9 +32,9 @@ use tonic::Code;
 
 /// Per-request timeout when `--timeout` isn't set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter timeout for the remaining requests once one has timed out.
+/// Shorter timeout for a support bundle's remaining API requests once one has timed out.
 const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of bytes collected from the end of each daemon log.
+/// Maximum number of bytes that a support bundle includes from the end of each scheduler or node agent log.
 const DAEMON_LOG_BYTES: u64 = 8 << 20;
 
 /// Collects diagnostic data into a support bundle.
@@ -51,18 +51,20 @@ pub(super) struct BundleCollector<'a> {
 
 /// The result of collecting a support bundle.
 pub(super) struct CollectedBundle {
-    /// The archive, which the caller must still finish.
+    /// The support bundle's `tar.gz` archive. The caller must still call `finish` to flush it and give it its
+    /// final name.
     pub(super) archive: BundleArchive,
     pub(super) parts: BundleSummary,
-    /// One message for each part that couldn't be collected, with the reason.
+    /// One message for each part of the support bundle that couldn't be collected, with the reason.
     pub(super) missing: Vec<String>,
     /// Number of files collected from the cluster.
     pub(super) files_collected: usize,
-    /// Whether the archive contains task logs.
+    /// Whether the support bundle contains task logs.
     pub(super) logs: bool,
 }
 
-/// Two clients for the same cluster: one with the normal timeout, one with a short timeout.
+/// Two API clients for the same cluster: one with the normal timeout, and one with a short timeout for use
+/// after a request has timed out.
 struct Clients {
     normal: Client,
     short_timeout: Client,
@@ -83,7 +85,7 @@ pub(super) fn is_unresponsive(error: &CallError) -> bool {
 }
 
 impl<'a> BundleCollector<'a> {
-    /// Creates a collector that writes to `archive` and shows progress on `out`.
+    /// Creates a collector that writes a support bundle to `archive` and shows progress on `out`.
     pub(super) fn new(archive: BundleArchive, out: &'a mut Printer) -> BundleCollector<'a> {
         let (parts, secrets, waiting) = (BundleSummary::default(), Redactor::default(), Spinner::new(out));
         let (lists, missing, files_collected) = (Vec::new(), Vec::new(), 0);
@@ -115,7 +117,8 @@ impl<'a> BundleCollector<'a> {
         Ok(CollectedBundle { archive, parts, missing, files_collected, logs: parts.task_logs > 0 })
     }
 
-    /// Collects the status, objects, descriptions and task logs through the scheduler API.
+    /// Adds the cluster status, the object lists, `describe` output and task logs to the support bundle,
+    /// using the scheduler API.
     async fn cluster(&mut self, clients: &Clients, logs: bool) -> Result<()> {
         self.show_progress("fetching the scheduler status");
         let status = match status(&clients.normal).await {
@@ -139,7 +142,8 @@ impl<'a> BundleCollector<'a> {
         if logs { self.task_logs(&clients.normal).await } else { Ok(()) }
     }
 
-    /// Adds the client and server versions. The file doesn't count as collected from the cluster.
+    /// Adds the client and server versions to the support bundle. This file doesn't count toward
+    /// `files_collected`, because it is written even if the cluster is unreachable.
     fn version(&mut self, server: Option<String>) -> Result<()> {
         self.archive.add("version.json", &json(&VersionView::of(server))?)
     }
@@ -161,7 +165,7 @@ impl<'a> BundleCollector<'a> {
         }
     }
 
-    /// Redacts environment variable values from all fetched objects.
+    /// Redacts environment variable values from all cluster objects fetched for the support bundle.
     fn redact_lists(&mut self) {
         self.secrets = Redactor::from_objects(self.lists.iter().flat_map(|(_, objects)| objects));
         let objects = self.lists.iter_mut().flat_map(|(_, objects)| objects);
@@ -259,18 +263,18 @@ impl<'a> BundleCollector<'a> {
         Ok(())
     }
 
-    /// Returns the objects of a kind, or `None` if listing them failed.
+    /// Returns the already fetched cluster objects of one kind, or `None` if listing them failed.
     fn list(&self, kind: ObjectKind) -> Option<&[Object]> {
         self.lists.iter().find(|(known, _)| *known == kind).map(|(_, objects)| objects.as_slice())
     }
 
-    /// Adds a file to the archive and counts it as collected from the cluster.
+    /// Adds a file to the support bundle and counts it in `files_collected`.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> Result<()> {
         self.files_collected += 1;
         self.archive.add(name, content)
     }
 
-    /// Records a part that couldn't be collected, and the reason.
+    /// Records that a part of the support bundle couldn't be collected, and why, for `errors.txt`.
     pub(super) fn record_missing(&mut self, what: impl Display, why: impl Display) {
         self.missing.push(format!("{what}: {why}"));
     }

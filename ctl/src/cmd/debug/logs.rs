@@ -11,16 +11,16 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// Maximum number of lines and bytes collected per container log.
+/// Maximum number of lines of each container log in a support bundle.
 const MAX_LOG_LINES: u64 = 1000;
 const MAX_LOG_BYTES: usize = 256 << 10;
 /// Total time budget for collecting task logs.
 const LOG_COLLECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Identifies one container log to collect.
+/// Identifies one container log to include in a support bundle.
 struct LogSource<'t> {
     task: &'t Task,
-    /// Empty if the task has only one container.
+    /// The container's name, or empty if the task has only one container.
     container: &'t str,
     previous: bool,
 }
@@ -65,7 +65,7 @@ fn logs_of(task: &Task) -> impl Iterator<Item = LogSource<'_>> {
     names.flat_map(move |container| runs.clone().map(move |previous| LogSource { task, container, previous }))
 }
 
-/// Collects one container log. Returns whether the task's node responded.
+/// Adds one container log to the support bundle. Returns whether the task's node responded.
 async fn collect_one(to: &mut BundleCollector<'_>, client: &Client, wanted: &LogSource<'_>) -> Result<bool> {
     let LogSource { task, container, previous } = *wanted;
     let whose = if container.is_empty() {

@@ -1,7 +1,8 @@
 //! Redacts environment variable values from the contents of a support bundle. Does no I/O.
 //!
-//! Every value in a workload spec is replaced, and all other text is searched for the same values. The search
-//! skips short values and values equal to an object name, since those also occur in text for other reasons.
+//! Every `env` value in a workload spec is replaced, and all other text is searched for the same values. The
+//! search skips short values and values equal to an object name, since those also occur in text for other
+//! reasons.
 
 use crate::object::Object;
 use dray_proto::v1 as wire;
@@ -9,20 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Placeholder for a redacted value.
 pub(super) const REDACTED: &str = "<redacted>";
-/// Minimum length in bytes of a value to search for. Redacting `true` or `80` would make text unreadable.
+/// Minimum length in bytes of an environment variable value that is redacted from free text such as logs.
+/// Redacting `true` or `80` would make the text unreadable.
 const MIN_VALUE_BYTES: usize = 6;
 
 /// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are never
 /// printed.
 #[derive(Default)]
 pub(super) struct Redactor {
-    /// The values to redact, indexed by prefix. Values with the same prefix are sorted longest first.
+    /// The environment variable values to redact, indexed by their first bytes. Values with the same prefix
+    /// are sorted longest first.
     by_prefix: BTreeMap<[u8; MIN_VALUE_BYTES], Vec<Vec<u8>>>,
 }
 
 impl Redactor {
-    /// Creates a redactor for the environment values in the objects' specs, except values equal to an object
-    /// name.
+    /// Creates a redactor for the environment variable values in the specs of these cluster objects. Values
+    /// equal to an object's name are skipped, since names appear in text for other reasons.
     pub(super) fn from_objects<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Redactor {
         let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
         let mut secrets = Redactor::default();
@@ -41,7 +44,7 @@ impl Redactor {
         }
     }
 
-    /// Returns `text` with all known values redacted.
+    /// Returns `text` with all known environment variable values redacted.
     pub(super) fn redact(&self, text: &[u8]) -> Vec<u8> {
         let mut clean = Vec::with_capacity(text.len());
         let mut rest = text;
@@ -57,18 +60,18 @@ impl Redactor {
         clean
     }
 
-    /// Returns the length of the longest known value that `text` starts with.
+    /// Returns the length of the longest environment variable value to redact that `text` starts with.
     fn match_len(&self, text: &[u8]) -> Option<usize> {
         let alike = self.by_prefix.get(text.first_chunk()?)?;
         alike.iter().find(|value| text.starts_with(value)).map(Vec::len)
     }
 
-    /// Returns the UTF-8 `text` with all known values redacted.
+    /// Returns the UTF-8 `text` with all known environment variable values redacted.
     pub(super) fn redact_text(&self, text: &str) -> String {
         String::from_utf8_lossy(&self.redact(text.as_bytes())).into_owned()
     }
 
-    /// Redacts an object's spec and messages in place.
+    /// Redacts environment variable values from a cluster object's spec and status messages, in place.
     pub(super) fn redact_object(&self, object: &mut Object) {
         let clean = |text: &mut String| *text = self.redact_text(text);
         redact_spec_env(object.spec_mut()).into_iter().for_each(clean);
@@ -99,8 +102,8 @@ fn values(object: &Object) -> impl Iterator<Item = &str> {
     containers.flat_map(|container| &container.env).map(|variable| variable.value.as_str())
 }
 
-/// Returns the forms in which a value may appear in text: verbatim, JSON-escaped, Rust-escaped, and split
-/// into lines.
+/// Returns the forms in which an environment variable's value may appear in text such as logs: verbatim,
+/// JSON-escaped, Rust-escaped, and split into lines.
 fn forms(value: &str) -> Vec<String> {
     let unquoted = |quoted: String| quoted[1..quoted.len() - 1].to_owned();
     let mut forms = vec![

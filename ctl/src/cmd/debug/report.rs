@@ -7,12 +7,12 @@ use crate::output::text::count;
 /// Counts of each kind of content in a support bundle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct BundleSummary {
-    /// Total number of objects of all kinds.
+    /// Total number of cluster objects (workloads, tasks, nodes, ...) in the support bundle.
     pub(super) objects: usize,
     pub(super) descriptions: usize,
     pub(super) task_logs: usize,
     pub(super) daemon_logs: usize,
-    /// Number of parts that couldn't be collected.
+    /// Number of parts of the support bundle that couldn't be collected.
     pub(super) missing: usize,
 }
 

@@ -4,12 +4,13 @@
 use crate::object::{DebugPriority, Object};
 use dray_proto::v1::Task;
 
-/// Maximum number of objects described per kind.
+/// Maximum number of cluster objects of each kind whose `describe` output goes into a support bundle.
 pub(super) const MAX_DESCRIBED_PER_KIND: usize = 100;
-/// Maximum number of tasks whose logs are collected.
+/// Maximum number of tasks whose logs go into a support bundle.
 pub(super) const MAX_TASK_LOGS: usize = 200;
 
-/// Returns the objects to describe, and the number omitted because of the limit.
+/// Selects the failed or unfinished cluster objects whose `describe` output goes into a support bundle. Also
+/// returns how many were omitted because of the per-kind limit.
 pub(super) fn objects_to_describe(objects: &[Object]) -> (Vec<&Object>, usize) {
     // Among equally ranked objects, the newest come first.
     let ranked = objects.iter().rev().map(|object| (object.debug_priority(), object));
@@ -19,8 +20,8 @@ pub(super) fn objects_to_describe(objects: &[Object]) -> (Vec<&Object>, usize) {
     )
 }
 
-/// Returns the tasks whose logs to collect, and the number omitted because of the limit. Unscheduled tasks
-/// have no logs.
+/// Selects the tasks whose logs go into a support bundle. Also returns how many were omitted because of
+/// `MAX_TASK_LOGS`. Unscheduled tasks have no logs.
 pub(super) fn tasks_to_log(tasks: &[Object]) -> (Vec<&Task>, usize) {
     let placed = tasks.iter().filter_map(|object| match object {
         Object::Task(task) if !task.node.is_empty() => Some((object.debug_priority(), task)),

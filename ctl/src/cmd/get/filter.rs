@@ -24,8 +24,8 @@ pub(super) struct ObjectFilter {
 }
 
 impl ObjectFilter {
-    /// Validates the filter against the target's kind. `events task/web-0` is shorthand for
-    /// `events --for task/web-0`, so such names move from the target to the filter.
+    /// Checks that the filter flags apply to the kind of object being listed. `get events task/web-0` is
+    /// shorthand for `get events --for task/web-0`, so such names are moved from `target` into the filter.
     pub(super) fn resolve_for(mut self, target: &mut ObjectSelection) -> Result<ObjectFilter, UsageError> {
         if self.node.is_some() && target.kind != ObjectKind::Task {
             return Err(UsageError("--node applies only to tasks".into()));

@@ -52,7 +52,7 @@ pub(super) struct Args {
     options: Vec<String>,
 }
 
-/// The inputs of an image build.
+/// The inputs of a container image build.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BuildOptions {
     /// The build context directory.
@@ -62,17 +62,17 @@ pub(crate) struct BuildOptions {
     pub(crate) dockerfile: Option<PathBuf>,
     /// Build arguments, each as `NAME=VALUE` or `NAME`.
     pub(crate) args: Vec<String>,
-    /// The build stage to stop at.
+    /// The stage of a multi-stage Dockerfile to stop at.
     pub(crate) target: Option<String>,
-    /// The image's name in the cluster.
+    /// The name that the built container image gets in the cluster.
     pub(crate) name: String,
     /// Extra options for `buildah build`.
     pub(crate) options: Vec<String>,
 }
 
-/// A base image exported from the cluster for a build.
+/// A Dockerfile's base image (`FROM`), downloaded from the cluster so that buildah can use it.
 struct BaseImage {
-    /// The name as written in the Dockerfile.
+    /// The base image's name as written in the Dockerfile.
     name: String,
     archive: AnonymousFile,
     has_full_history: bool,
@@ -171,8 +171,8 @@ async fn export_base_images(
     Ok(bases)
 }
 
-/// Returns the images named in FROM lines. Stage names are excluded, because a build context with that name
-/// would override the stage.
+/// Returns the base images named in a Dockerfile's FROM lines. Names of build stages are excluded, because
+/// passing one to buildah as `--build-context` would replace that stage.
 fn base_names(dockerfile: &str) -> BTreeSet<&str> {
     let (mut names, mut stages) = (BTreeSet::new(), BTreeSet::from(["scratch"]));
     for line in dockerfile.lines() {

@@ -62,7 +62,8 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Downloads an image archive into `to`. Returns its size in bytes.
+/// Downloads a container image from the cluster and writes it to `to` as an OCI archive. Returns the
+/// archive's size in bytes.
 pub(super) async fn write(
     client: &Client,
     reference: &str,

@@ -29,7 +29,7 @@ pub(super) struct ImageDetails {
     configuration: Value,
 }
 
-/// One entry in an image's build history.
+/// One entry in a container image's build history.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct HistoryEntry {
@@ -88,7 +88,7 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> 
 }
 
 impl ImageDetails {
-    /// Fetches the manifest and configuration from a node that has the image.
+    /// Fetches a container image's OCI manifest and configuration from a node that has the image.
     pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<ImageDetails> {
         let ask = async |channel| {
             let mut images = ImagesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -102,14 +102,14 @@ impl ImageDetails {
         })
     }
 
-    /// Whether the build history has an entry for every layer.
+    /// Whether the container image's build history has an entry for every layer.
     pub(super) fn has_full_history(&self) -> bool {
         items(&self.configuration["history"]).iter().filter(|step| has_layer(step)).count()
             == items(&self.manifest["layers"]).len()
     }
 
-    /// Returns the build history, newest first. Layers without a history entry are assumed to be the lowest
-    /// ones.
+    /// Returns the container image's build history, newest first. Layers without a history entry are assumed
+    /// to be the bottom (oldest) ones.
     fn history(&self) -> Vec<HistoryEntry> {
         let step = |entry: &Value, layer: &Value| HistoryEntry {
             layer: text(&layer["digest"]),

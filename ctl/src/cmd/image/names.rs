@@ -1,5 +1,5 @@
-//! Extracts the image names from an archive on the client. The scheduler accepts only these names from the
-//! node that imports the archive.
+//! Extracts the names of the container images in an archive before it is uploaded. A node unpacks the archive
+//! and reports the images that it found, and the scheduler accepts only the names extracted here.
 
 use flate2::read::MultiGzDecoder;
 use serde_json::Value;
@@ -8,7 +8,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Maximum number of bytes read from an archive's `manifest.json` or `index.json`.
+/// Maximum number of bytes read from a container image archive's `manifest.json` or `index.json`.
 const MAX_INDEX_BYTES: u64 = 4 << 20;
 /// Annotations that hold the image name in an OCI layout.
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];

@@ -18,7 +18,7 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 use tonic::Streaming;
 
-/// Interval between progress lines when the output isn't a terminal.
+/// Interval between the progress lines of an image pull or push when the output isn't a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 const PULL_EXAMPLES: &str = "\

@@ -20,10 +20,10 @@ use tokio::task::JoinHandle;
 
 /// Timeout for one connection attempt to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to retry if no node accepts the connection. The port may have just been published, or its task
-/// just replaced.
+/// How long the port forwarder keeps retrying if no node accepts a connection to a published port. The port
+/// may have just been published, or its task just replaced.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between rounds of connection attempts.
+/// Delay before trying all nodes again after none accepted a connection to a published port.
 const DIAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before retrying to bind a port that another process is using.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,14 +32,15 @@ const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens connections to the published ports of a local cluster's nodes.
 struct NodeDialer {
-    /// Path of the client machine's network namespace, from which connections are opened.
+    /// Path of the network namespace from which connections to the nodes are opened: that of the local
+    /// cluster's simulated client machine.
     client_netns: PathBuf,
     nodes: Vec<Member>,
     /// Index in `nodes` of the node that last accepted a connection.
     last: AtomicUsize,
 }
 
-/// Forwards published ports until the process is killed.
+/// Forwards the local cluster's published ports to the host's `localhost` until the process is killed.
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let layout = cluster.layout();
     let client = Member::parse("client").context("local cluster has no client member")?;
@@ -136,7 +137,8 @@ impl NodeDialer {
         Ok(TcpStream::from_std(stream)?)
     }
 
-    /// Tries each node once, starting with the one that last accepted a connection.
+    /// Tries once to connect to a published port on each node, starting with the node that last accepted a
+    /// connection.
     fn try_all(&self, port: u16) -> Option<std::net::TcpStream> {
         let count = self.nodes.len();
         let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);

@@ -6,22 +6,23 @@ use dray_local::{Cluster, Layout, Member, MemberState};
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// The status of one member of a local cluster.
+/// The status of one member (simulated machine) of a local cluster, as printed by `clusterctl local status`.
 #[derive(Debug, Serialize)]
 struct MemberStatus {
     name: String,
     health: &'static str,
-    /// PID of the member's process, if it is running.
+    /// PID of the scheduler or node agent, if it is running.
     pid: Option<i32>,
     address: String,
-    /// Whether the member is connected to the cluster network.
+    /// Whether the simulated machine is connected to the local cluster's network, i.e. not partitioned.
     connected: bool,
-    /// The name of the member's network namespace for `ip netns exec`.
+    /// The name of the simulated machine's network namespace, for `ip netns exec`.
     netns: String,
     log: String,
 }
 
-/// Prints the status of all members. The exit code is 1 if any is unhealthy or disconnected.
+/// Prints the status of every simulated machine of a local cluster. The exit code is 1 if any is unhealthy or
+/// disconnected.
 pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Printer) -> Result<ExitCode> {
     let states = cluster.status().await?;
     let lines: Vec<MemberStatus> =

@@ -2,15 +2,16 @@
 
 use dray_proto::v1::{LogLine, Stream};
 
-/// Length at which an unterminated line is emitted anyway, to bound memory use.
+/// Length at which a log line is emitted even though its newline hasn't arrived, to bound memory use.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
-/// Buffers the incomplete line of each stream of a log, with its timestamp.
+/// Reassembles log lines from fragments. Buffers the incomplete line of stdout and of stderr, each with its
+/// timestamp.
 #[derive(Default)]
 pub(super) struct LineAssembler(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
 
 impl LineAssembler {
-    /// Appends a fragment, and returns the line if it is now complete.
+    /// Appends a fragment of a log line, and returns the line if it is now complete.
     pub(super) fn add(&mut self, piece: &LogLine) -> Option<LogLine> {
         let (_, text) = self.0.entry(piece.stream()).or_insert((piece.at_ms, Vec::new()));
         text.extend_from_slice(&piece.text);
@@ -18,7 +19,7 @@ impl LineAssembler {
         if is_whole { self.0.remove_entry(&piece.stream()).map(terminate_line) } else { None }
     }
 
-    /// Returns the remaining incomplete lines, each terminated with a newline.
+    /// Returns the log lines that are still incomplete, each with a newline appended.
     pub(super) fn finish(self) -> impl Iterator<Item = LogLine> {
         self.0.into_iter().map(terminate_line)
     }

@@ -11,7 +11,8 @@ use tonic::Code;
 
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until the source node has released the task, or has stopped sending heartbeats.
+/// After an aborted migration, waits until the source node has resumed the task, or has stopped sending
+/// heartbeats.
 pub(super) async fn wait_until_released(
     client: &Client,
     migration: &Migration,
@@ -34,7 +35,7 @@ pub(super) async fn wait_until_released(
     Ok(())
 }
 
-/// Describes the task's current state, such as `is still running on node-1`.
+/// Describes a task's state after its migration was aborted, such as `is still running on node-1`.
 pub(super) async fn describe_task_state(client: &Client, migration: &Migration) -> anyhow::Result<String> {
     let Some(task) = task(client, migration).await? else { return Ok("was deleted".into()) };
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);

@@ -15,7 +15,8 @@ use dray_proto::v1::{
 };
 use std::process::ExitCode;
 
-/// Runs the preflight checks for each task and, with `--group`, for the group as a whole.
+/// Checks whether each task can be migrated and, with `--group`, whether they can be migrated together.
+/// Prints the results without migrating anything.
 pub(super) async fn run(
     args: &Args,
     tasks: &[String],
@@ -104,8 +105,9 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
     lines
 }
 
-/// Formats the estimated freeze time. The estimate is complete only for stop-and-copy; otherwise it is a
-/// lower bound, because the freeze time also depends on the task's dirty rate.
+/// Formats the estimate of how long a migration will freeze the task. The estimate is complete only for
+/// stop-and-copy; otherwise it is a lower bound, because the freeze time also depends on how fast the task
+/// dirties memory.
 fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams) -> String {
     let (took, budget) = (micros(estimate.freeze_us), manifest_duration(params.downtime_budget_ms));
     let fits = estimate.freeze_us <= params.downtime_budget_ms.saturating_mul(1000);

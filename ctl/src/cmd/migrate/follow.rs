@@ -116,8 +116,8 @@ fn only_cleanup_remains(migration: &Migration) -> bool {
     crate::output::migration::is_finished(migration)
 }
 
-/// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases, rounds, steps
-/// and statistics.
+/// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases, pre-copy rounds,
+/// steps and statistics.
 async fn summary(
     client: &Client,
     migration: &Migration,

@@ -1,4 +1,4 @@
-//! Starts migrations, either as a migration group or individually.
+//! Starts live migrations, either individually or as a group in which all tasks migrate or none does.
 
 use super::{Args, with_flag_names};
 use crate::client::Client;
@@ -8,17 +8,18 @@ use crate::output::Printer;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{CreateMigrationGroupRequest, CreateMigrationRequest, Migration};
 
-/// The migrations that were started, and the tasks that were rejected.
+/// The migrations that were started, and the tasks whose migration request was rejected.
 #[derive(Default)]
 pub(super) struct StartedMigrations {
     /// The started migrations, in task order.
     pub(super) migrations: Vec<Migration>,
-    /// The name of each rejected task, with the reason.
+    /// The name of each task whose migration request was rejected, with the reason.
     pub(super) refused: Vec<(String, String)>,
 }
 
-/// Starts the migrations. Rejections of individual tasks are returned in the result, unless there is only one
-/// task or a group. Other errors are returned only if no migration has started.
+/// Starts a migration for each task. With several independent tasks, a rejected request is recorded in the
+/// result and the others still start; for a single task or a group, it is an error. Any other failure is an
+/// error only if no migration has started yet.
 pub(super) async fn start_migrations(
     args: &Args,
     tasks: &[String],
@@ -50,7 +51,7 @@ impl StartedMigrations {
         self.refused.push((task.to_owned(), why.to_string()));
     }
 
-    /// Prints the rejected tasks, and the migrations that started regardless.
+    /// Warns about the tasks whose migration was rejected, and lists the migrations that started regardless.
     pub(super) fn warn(&self, out: &mut Printer) {
         for (task, why) in &self.refused {
             out.warning(format_args!("cannot migrate {task}: {why}"));

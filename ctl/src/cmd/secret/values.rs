@@ -14,7 +14,7 @@ const CTRL_C: u8 = 3;
 /// Maximum line length of a terminal in canonical mode (termios(3)).
 const MAX_TTY_LINE_BYTES: usize = 4096;
 
-/// Flags that specify the sources of the values.
+/// Flags that specify where the values of a secret or config come from: files, literals or stdin.
 #[derive(Debug, clap::Args)]
 #[group(id = "values", required = true)]
 pub(super) struct Args {
@@ -81,7 +81,7 @@ fn read_limited(from: impl Read) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads one value from standard input.
+/// Reads one value of a secret or config from stdin. On a terminal, prompts for it without echo.
 fn read_stdin(prompt: &str) -> Result<Vec<u8>> {
     let bytes = if stdin().is_terminal() { prompt_hidden(prompt)? } else { read_limited(stdin())? };
     let value = strip_newline(&bytes);

@@ -1,4 +1,5 @@
-//! `top nodes` and `top tasks`: show used and reserved resources, as seen by the balancer.
+//! `clusterctl top nodes` and `top tasks`: show used and reserved CPU and memory, from the same metrics that
+//! the scheduler uses for load balancing.
 
 use crate::client::{Client, RESPONSE_BYTES_MAX};
 use crate::object::{self, Object, ObjectKind};
@@ -63,7 +64,8 @@ pub(super) async fn tasks(
     Ok(())
 }
 
-/// Fetches task usage, sorted by CPU in descending order. An empty `workload` or `node` matches all.
+/// Fetches the resource usage of tasks, sorted by CPU usage in descending order. An empty `workload` or
+/// `node` matches all.
 pub(crate) async fn fetch_task_usage(
     client: &Client,
     workload: &str,

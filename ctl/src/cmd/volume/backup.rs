@@ -1,7 +1,7 @@
 //! `volume backup` and `volume restore`: store volumes in a restic repository.
 //!
 //! restic provides encryption, incremental storage, and backends such as local directories and S3. It runs on
-//! the client, so the key never leaves this machine.
+//! the client, so the encryption key never leaves this machine.
 
 use super::file::{print_imported, receive, send};
 use super::list;
@@ -53,7 +53,8 @@ them to the task.";
 /// The restic host name that distinguishes Dray's backups from others in the repository.
 const RESTIC_HOST: &str = "dray";
 
-/// Maximum sleep with `--every`. Bounds how soon a failed backup is retried and `--all` notices a new volume.
+/// Maximum time that `volume backup --every` sleeps between checks. Bounds how soon a failed backup is
+/// retried and how soon `--all` notices a new volume.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Text in restic's error output when the repository doesn't exist.
@@ -100,7 +101,8 @@ pub(crate) struct RestoreArgs {
     restore_as: Option<String>,
 }
 
-/// Runs `clusterctl volume backup`. With `--every`, only a usage error in the first iteration ends the loop.
+/// Runs `clusterctl volume backup`. With `--every`, it runs forever and retries after errors; only a usage
+/// error in the first pass ends it.
 pub(super) async fn backup(
     args: &BackupArgs,
     client: &Client,
@@ -122,8 +124,8 @@ pub(super) async fn backup(
     }
 }
 
-/// Backs up the volume groups that are due, continuing after failures. Returns the exit code and the time
-/// until the next backup is due.
+/// Backs up the volumes of each selected task whose backup is due, continuing after failures. Returns the
+/// exit code and the time until the next backup is due.
 async fn save_due(
     args: &BackupArgs,
     is_first: bool,
@@ -190,8 +192,8 @@ async fn save(
     received
 }
 
-/// Exports a volume group to `to`. The export is by name, so afterwards this checks that the name still
-/// refers to the volumes that the backup is tagged with.
+/// Streams the volumes of one backup to restic's stdin. They are requested by name, so afterwards this checks
+/// that the name still refers to the same volumes, not to replacements.
 async fn receive_unchanged(
     group: &BackupGroup,
     to: &mut ChildStdin,
@@ -241,7 +243,7 @@ pub(super) async fn restore(args: &RestoreArgs, client: &Client, out: &mut Print
     print_imported(name, &volumes, out)
 }
 
-/// Lists all of Dray's volume backups in a repository.
+/// Lists all of Dray's volume backups in a restic repository.
 async fn list_snapshots(repo: &str) -> anyhow::Result<Vec<ResticSnapshot>> {
     let child =
         start(restic(repo).args(["snapshots", "--json", "--host", RESTIC_HOST]).stdout(Stdio::piped()))?;
@@ -252,8 +254,8 @@ async fn list_snapshots(repo: &str) -> anyhow::Result<Vec<ResticSnapshot>> {
     Ok(snapshots.unwrap_or_default())
 }
 
-/// Opens the repository and removes stale locks. Creates a missing repository only with `--init`, because an
-/// empty directory may be an unmounted disk.
+/// Opens the restic repository and removes stale locks. Creates a missing repository only with `--init`,
+/// because an empty directory may be the mount point of a disk that isn't mounted.
 async fn ensure_repository(args: &BackupArgs, out: &mut Printer) -> anyhow::Result<()> {
     let (repo, shown) = (&args.repo, without_password(&args.repo));
     let Some(why) = repository_error(repo).await? else {
@@ -273,7 +275,7 @@ async fn ensure_repository(args: &BackupArgs, out: &mut Printer) -> anyhow::Resu
     Ok(())
 }
 
-/// Tries to open a repository. Returns restic's error output on failure, and `None` on success.
+/// Tries to open a restic repository. Returns restic's error output on failure, and `None` on success.
 async fn repository_error(repo: &str) -> anyhow::Result<Option<String>> {
     let mut probe = restic(repo);
     let probe = probe.args(["cat", "config"]).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -289,9 +291,9 @@ fn without_password(repo: &str) -> String {
     format!("{scheme}://{}{path}", host.rsplit('@').next().unwrap_or(host))
 }
 
-/// Builds a restic command that is killed when this process dies, because on EOF restic would store a partial
-/// volume as complete. The repository is passed in the environment, because arguments are visible to all
-/// users.
+/// Builds a restic command that is killed when this process dies. Otherwise restic would see EOF on stdin and
+/// store a partial volume as a complete backup. The repository URL, which may contain a password, is passed
+/// in the environment, because arguments are visible to all users.
 fn restic(repo: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "restic"]).env("RESTIC_REPOSITORY", repo);

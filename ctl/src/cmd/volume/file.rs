@@ -90,7 +90,7 @@ pub(super) fn print_imported(requested: &str, volumes: &[Volume], out: &mut Prin
     Ok(())
 }
 
-/// Downloads a volume export into `to`. Returns its size in bytes.
+/// Downloads a snapshot of a volume, or of all volumes of a task, into `to`. Returns its size in bytes.
 pub(super) async fn receive(
     client: &Client,
     name: &str,
@@ -115,10 +115,11 @@ pub(super) async fn receive(
     Ok(size)
 }
 
-/// A reader shared between retries. Only one attempt can take it, because the input can't be rewound.
+/// The input of a volume upload, shared between the retries of the request. Only one attempt can take it,
+/// because the input can't be rewound.
 type TakeOnce<R> = Arc<Mutex<Option<R>>>;
 
-/// Uploads the export read from `from`, and returns the created volumes.
+/// Uploads data in the format of `volume export`, read from `from`, and returns the volumes created from it.
 pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
@@ -131,8 +132,8 @@ where
     Ok(sent.with_context(|| format!("failed to import {name}"))?.volumes)
 }
 
-/// Builds the import request stream: the name, followed by the data. A read error truncates the stream, which
-/// the node detects.
+/// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read error
+/// truncates the stream, which the receiving node detects.
 fn messages<R>(name: String, from: TakeOnce<R>) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
 where
     R: AsyncRead + Unpin + Send + 'static,

@@ -1,6 +1,6 @@
 //! Backup policy: which volumes are backed up together, when the next backup is due, which backups have
-//! expired, and which one to restore. Everything is derived from the repository's snapshot list, so the
-//! command needs no state across restarts.
+//! expired, and which one to restore. Everything is derived from the restic repository's snapshot list, so
+//! `volume backup` needs no state across restarts.
 
 use crate::error::UsageError;
 use crate::output::text::rfc3339;
@@ -11,15 +11,16 @@ use std::time::Duration;
 
 const VOLUME_TAG: &str = "volume=";
 const TASK_TAG: &str = "task=";
-/// Tag with the volumes' creation times, which distinguishes them from other volumes of the same name,
-/// including in other clusters.
+/// Prefix of the restic tag that holds the creation times of the backed-up volumes. The times distinguish
+/// them from other volumes of the same name, including in other clusters.
 const LINEAGE_TAG: &str = "made=";
 
-/// Volumes that are backed up as one snapshot: all volumes of a task, or a single detached volume such as
-/// `db-0/data.1`.
+/// Volumes that are backed up together as one restic snapshot: all volumes of a task, or a single volume that
+/// isn't attached to a task, such as `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct BackupGroup {
-    /// The name to export: that of the task, or of the detached volume.
+    /// The name by which these volumes are requested from the cluster: their task's name, or the volume's own
+    /// if it isn't attached to a task.
     pub(super) name: String,
     pub(super) volumes: Vec<Volume>,
 }
@@ -36,7 +37,8 @@ pub(super) struct ResticSnapshot {
     tags: Vec<String>,
 }
 
-/// Retention rules for a group's backups. A backup is kept if either rule matches, or if no rule is set.
+/// Retention rules for volume backups (`--keep` and `--keep-within`). A backup is kept if either rule
+/// matches, or if no rule is set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetentionPolicy {
     pub(super) last: Option<u32>,
@@ -44,8 +46,9 @@ pub(super) struct RetentionPolicy {
 }
 
 impl BackupGroup {
-    /// Returns the groups matching the named volumes or tasks, and an error for each unknown name. With no
-    /// names, selects the groups of all tasks.
+    /// Groups volumes into the sets that are backed up together, and returns the sets that match the given
+    /// volume or task names, plus an error for each unknown name. With no names, returns the volumes of all
+    /// tasks.
     pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<UsageError>) {
         let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
         for volume in all {
@@ -68,7 +71,8 @@ impl BackupGroup {
         (groups, unknown)
     }
 
-    /// Whether the group's name still refers to the same volumes in `all`.
+    /// Whether the name of this set of volumes to back up still refers to the same volumes in the cluster's
+    /// current list, `all`.
     pub(super) fn is_unchanged_in(&self, all: &[Volume]) -> bool {
         let (groups, _) = BackupGroup::select(all, std::slice::from_ref(&self.name));
         groups.iter().any(|group| group.tags() == self.tags())
@@ -78,7 +82,7 @@ impl BackupGroup {
         self.name == name || self.volumes.iter().any(|volume| volume.name == name)
     }
 
-    /// Returns the restic tags for this group's backups.
+    /// Returns the restic tags that identify the backups of these volumes.
     pub(super) fn tags(&self) -> Vec<String> {
         let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms.to_string()).collect();
         let volumes = self.volumes.iter().map(|volume| tag_for(&volume.name));
@@ -86,7 +90,8 @@ impl BackupGroup {
         volumes.chain(task).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
     }
 
-    /// Returns this group's backups, newest first, excluding those of earlier volumes with the same names.
+    /// Returns the backups of these volumes, newest first, excluding those of earlier volumes with the same
+    /// names.
     fn history<'a>(&self, snapshots: &'a [ResticSnapshot]) -> Vec<&'a ResticSnapshot> {
         let tags = self.tags();
         let mut own: Vec<_> =
@@ -103,8 +108,8 @@ impl BackupGroup {
         age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
     }
 
-    /// Returns the backups that may be deleted. The newest is always kept. A future-dated backup never
-    /// expires and doesn't count toward the limit.
+    /// Returns the backups that the retention policy allows deleting. The newest is always kept. A backup
+    /// dated in the future never expires and doesn't count toward `--keep`.
     pub(super) fn expired<'a>(
         &self,
         snapshots: &'a [ResticSnapshot],
@@ -125,7 +130,7 @@ impl BackupGroup {
 }
 
 impl ResticSnapshot {
-    /// Returns the names of the volumes in the snapshot.
+    /// Returns the names of the volumes in this restic snapshot.
     pub(super) fn volumes(&self) -> Vec<&str> {
         self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
     }
@@ -134,7 +139,7 @@ impl ResticSnapshot {
         self.tags.iter().find_map(|tag| tag.strip_prefix(LINEAGE_TAG)).unwrap_or_default()
     }
 
-    /// Formats the snapshot's ID, time and volumes for display.
+    /// Formats this restic snapshot's ID, time and volumes for display.
     pub(super) fn describe(&self) -> String {
         let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
         let (volumes, created) = (self.volumes().join(", "), created.unwrap_or_default());
@@ -144,8 +149,9 @@ impl ResticSnapshot {
 
 /// Selects the backup of a volume or task to restore: the one matching `id`, or else the latest.
 ///
-/// Fails with a list of candidates if several volumes have had the name, because after a node loss the latest
-/// backup is of the new, empty volume. A future-dated backup also makes the choice ambiguous.
+/// Fails with a list of candidates if several volumes have had the name: after a node is lost, the latest
+/// backup may be of the empty volume that replaced the lost one. A future-dated backup also makes the choice
+/// ambiguous.
 pub(super) fn select_backup<'a>(
     name: &str,
     id: Option<&str>,

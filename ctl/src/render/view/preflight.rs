@@ -45,7 +45,7 @@ struct EstimateView {
 }
 
 impl<'a> PreflightView<'a> {
-    /// Builds the view from the scheduler's preflight response for a task.
+    /// Builds the JSON/YAML output from the scheduler's response to a task's migration dry run.
     pub(crate) fn of(task: &'a str, response: &'a wire::PreflightMigrationResponse) -> PreflightView<'a> {
         let findings = response.findings.iter().map(|finding| FindingView {
             severity: enum_name::severity(finding.severity()),

@@ -46,7 +46,7 @@ struct BlockedView<'a> {
 }
 
 impl<'a> RebalanceView<'a> {
-    /// Builds the view from a rebalance response.
+    /// Builds the JSON/YAML output from the scheduler's response to `clusterctl rebalance`.
     pub(crate) fn of(plan: &'a wire::RebalanceResponse) -> RebalanceView<'a> {
         let shares =
             |wire::LoadShares { cpu_permille, memory_permille }| SharesView { cpu_permille, memory_permille };

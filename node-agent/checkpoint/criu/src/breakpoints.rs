@@ -8,16 +8,17 @@ use std::os::fd::OwnedFd;
 
 use dray_linux::perf;
 
-/// RAII guard that makes setting hardware breakpoints fast. It slightly slows every context switch on the
-/// machine, so hold it only briefly.
+/// RAII guard that keeps the kernel's perf event accounting enabled, so that CRIU's hardware breakpoints
+/// don't wait for an RCU grace period. It slightly slows every context switch on the machine, so hold it only
+/// briefly.
 #[derive(Debug)]
 pub struct FastBreakpoints {
     _event: Option<OwnedFd>,
 }
 
 impl FastBreakpoints {
-    /// Sets a hardware breakpoint and waits out the RCU grace period. Failure only makes CRIU's breakpoints
-    /// slower.
+    /// Sets a dummy hardware breakpoint, so that the RCU grace period that the first one causes passes before
+    /// the container is frozen. Failure only makes CRIU's breakpoints slower.
     pub fn enable() -> Self {
         Self { _event: perf::open_dummy_event().ok() }
     }

@@ -33,10 +33,10 @@ const FALLBACK_DIR: &str = "/dev/shm";
 /// How a CRIU process accesses its kernel feature cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum KernelCache {
-    /// CRIU manages the cache itself, or runs without one.
+    /// CRIU manages its kernel feature cache itself, or runs without one.
     #[default]
     Native,
-    /// The cache is this file, bind-mounted over `/run/criu.kdat`.
+    /// CRIU's kernel feature cache is this file, bind-mounted over `/run/criu.kdat`.
     BindMounted(PathBuf),
 }
 
@@ -45,7 +45,7 @@ pub enum KernelCache {
 pub enum KernelCacheError {
     #[error("failed to probe kernel features with CRIU")]
     Probe(#[from] CriuSessionError),
-    /// The cache file is inaccessible, or an untrusted file occupies its path.
+    /// CRIU's kernel feature cache file is inaccessible, or an untrusted file occupies its path.
     #[error("failed to store CRIU's kernel feature cache at {path}")]
     Store {
         path: PathBuf,
@@ -55,7 +55,7 @@ pub enum KernelCacheError {
 }
 
 impl KernelCache {
-    /// Creates the kernel feature cache if it does not exist.
+    /// Creates CRIU's kernel feature cache if it does not exist.
     pub(super) fn warm(program: &Path) -> Result<Self, KernelCacheError> {
         if is_tmpfs(Path::new("/run")) {
             if !Path::new(KDAT_PATH).exists() {
@@ -81,7 +81,7 @@ impl KernelCache {
         Ok(Self::BindMounted(kept))
     }
 
-    /// Exposes the cache file, if it exists, read-only inside a CRIU jail.
+    /// Exposes the kernel feature cache file, if it exists, read-only inside CRIU's jail (sandbox).
     pub(super) fn bind_into(&self, jail: &mut Jail) -> io::Result<()> {
         let file = match self {
             Self::Native => Path::new(KDAT_PATH),
@@ -90,7 +90,7 @@ impl KernelCache {
         if file.exists() { jail.bind(file, Path::new(KDAT_PATH), BindMode::ReadOnly) } else { Ok(()) }
     }
 
-    /// Returns the bind mount, if any, that a new CRIU process needs to find the cache.
+    /// Returns the bind mount, if any, that a new CRIU process needs to find its kernel feature cache.
     pub(super) fn mount(&self) -> Option<ChildMount> {
         match self {
             Self::Native => None,
@@ -118,15 +118,15 @@ fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, KernelCac
     fs::read(&path).map_err(|cause| KernelCacheError::Store { path, cause })
 }
 
-/// Returns the fallback cache path. Each CRIU binary has its own, because a cache is valid only for the build
-/// that wrote it.
+/// Returns the path of CRIU's kernel feature cache for when `/run` is not a tmpfs. Each CRIU binary has its
+/// own, because a cache is valid only for the build that wrote it.
 fn fallback_path(program: &Path) -> PathBuf {
     let installed = fs::metadata(program).map(|meta| (meta.ino(), meta.mtime())).unwrap_or_default();
     Path::new(FALLBACK_DIR).join(format!("dray-criu-{}-{}.kdat", installed.0, installed.1))
 }
 
-/// Returns whether the cache file exists. `/dev/shm` is world-writable, so a file that another user owns or
-/// can write is an error.
+/// Returns whether CRIU's kernel feature cache file exists. `/dev/shm` is world-writable, so a file that a
+/// non-root user owns or can write is an error.
 fn trusted_cache_exists(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_file() && meta.uid() == 0 && meta.mode() & 0o022 == 0 => Ok(true),

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use crate::cgroups::own_cgroups;
 
-/// Interval between writes to `cgroup.procs`.
+/// Interval between the no-op writes to `cgroup.procs` that keep cgroup attaches from waiting for an RCU
+/// grace period.
 const REATTACH_INTERVAL: Duration = Duration::from_millis(4);
 
-/// RAII guard that makes attaching a process to a cgroup fast, after an initial 8 to 16 ms. It slightly slows
-/// every fork on the machine, so hold it only briefly.
+/// RAII guard that lets processes be attached to cgroups without waiting for an RCU grace period. It takes 8
+/// to 16 ms to take effect, and slightly slows every fork on the machine, so hold it only briefly.
 #[derive(Debug)]
 pub struct FastCgroupAttach {
     stop: Option<Sender<()>>,
@@ -25,8 +26,8 @@ pub struct FastCgroupAttach {
 }
 
 impl FastCgroupAttach {
-    /// Starts the background thread that re-attaches this process to its own cgroup, in the hierarchy of the
-    /// first of `dirs`.
+    /// Starts a background thread that keeps re-attaching this process to its own cgroup, so that other
+    /// attaches skip the kernel's RCU wait. Uses the cgroup hierarchy of the first of `dirs`.
     #[must_use]
     pub fn enable(dirs: &[PathBuf]) -> Self {
         let own = own_cgroups(dirs.get(..1).unwrap_or_default()).unwrap_or_default();

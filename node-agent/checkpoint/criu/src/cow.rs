@@ -24,17 +24,18 @@ const FILE_ID: u32 = 4;
 const STATUS: u32 = 7;
 const IS_PRIVATE_FILE: u64 = 1 << 6;
 
-/// Start address, end address and file ID of a mapping.
+/// Start address, end address and CRIU file ID of a memory mapping.
 type MappingKey = [u64; 3];
 
 /// The file offsets that the dumped processes map for each address range and file.
 type Offsets = BTreeMap<MappingKey, BTreeSet<u64>>;
 
-/// The index of each offset, for address ranges that map the same file at several offsets.
+/// For address ranges at which different processes map the same file at different offsets: a distinct number
+/// for each offset.
 type Ranks = BTreeMap<(MappingKey, u64), u64>;
 
-/// Patches the images so that CRIU never shares a mapping between processes that map different file offsets.
-/// Idempotent.
+/// Patches the CRIU images so that the restore never shares a memory mapping between processes that map
+/// different file offsets. Idempotent.
 pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     let paths =
         memory_images(images).map_err(|cause| ImagePatchError::Io { path: images.to_owned(), cause })?;
@@ -66,8 +67,8 @@ fn memory_images(images: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(of_memory.map(fs::DirEntry::path).collect())
 }
 
-/// Reads an image with a size limit. Image validation limits only the images of processes in the tree, and
-/// the source node may send others.
+/// Reads a CRIU image file with a size limit. Validation checks the sizes only of images that belong to the
+/// dumped process tree, and the migration's source node may send others.
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
         return Err(io::ErrorKind::FileTooLarge.into());

@@ -25,29 +25,31 @@ use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use thiserror::Error;
 
-/// Size of the inventory image's single magic number, which is followed by the entry length.
+/// Size of the single magic number that starts CRIU's `inventory.img`, before the length of its first entry.
 const INVENTORY_MAGIC_BYTES: usize = 4;
 
 /// Size of the two magic numbers that start every CRIU image except the inventory.
 pub const MAGIC_BYTES: usize = 8;
 
-/// Field number of `pstree_entry.threads`. The root process is the first entry.
+/// Protobuf field number of CRIU's `pstree_entry.threads`. The root process is the first entry in
+/// `pstree.img`.
 const THREADS: u32 = 5;
 
-/// Field number of `core_entry.thread_core`.
+/// Protobuf field number of CRIU's `core_entry.thread_core`.
 const THREAD_CORE: u32 = 5;
 
-/// Field number of `thread_core_entry.pdeath_sig`.
+/// Protobuf field number of CRIU's `thread_core_entry.pdeath_sig`.
 const PARENT_DEATH_SIGNAL: u32 = 8;
 
-/// Field number of `inventory_entry.root_ids`, which holds the IDs of CRIU's own resources.
+/// Protobuf field number of CRIU's `inventory_entry.root_ids`, which holds the IDs of the CRIU process's own
+/// namespaces and other resources.
 const ROOT_IDS: u32 = 3;
 
-/// Field number of `task_kobj_ids_entry.net_ns_id`.
+/// Protobuf field number of CRIU's `task_kobj_ids_entry.net_ns_id`.
 const NETWORK: u32 = 6;
 
-/// Bit flipped in the network namespace ID to change it without changing its varint length. IDs count from 1
-/// in each dump and are compared only with those of other network namespaces, of which there is one.
+/// Bit flipped in a CRIU image's network namespace ID to change the ID without changing its varint length.
+/// The result can't collide: CRIU compares it only with other network namespace IDs, and a dump has just one.
 const NET_NS_ID_FLIP_BIT: u8 = 0x40;
 
 /// Number of host UIDs (and GIDs) allocated to each container.
@@ -56,19 +58,20 @@ const CONTAINER_IDS: u32 = 65_536;
 /// An error patching a CRIU image.
 #[derive(Debug, Error)]
 pub enum ImagePatchError {
-    /// The image file could not be read or written.
+    /// The CRIU image file could not be read or written.
     #[error("failed to patch CRIU image {path}")]
     Io {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    /// The image does not have the format that CRIU 4 writes.
+    /// The CRIU image file does not have the format that CRIU 4 writes.
     #[error("invalid CRIU 4 image {path}: {reason}")]
     Malformed { path: PathBuf, reason: &'static str },
 }
 
-/// Patches the inventory in `images` to record that the container's network namespace differed from CRIU's.
+/// Patches CRIU's `inventory.img` in `images` to say that the container's network namespace differed from
+/// CRIU's own, so that the restore creates a new one.
 ///
 /// # Errors
 /// Fails if the inventory is missing, is malformed or has no network namespace ID.
@@ -80,7 +83,8 @@ pub fn mark_own_network_namespace(images: &Path) -> Result<(), ImagePatchError> 
     })
 }
 
-/// Clears the parent-death signal of every thread of the container's init in the images. Idempotent.
+/// Clears the parent-death signal of every thread of the container's init process in the CRIU images.
+/// Idempotent.
 ///
 /// # Errors
 /// Fails if the `pstree` image or one of init's `core` images is missing or malformed.
@@ -119,17 +123,17 @@ struct Extent {
     count: u32,
 }
 
-/// An unlinked open file, from CRIU's `remap-file-path.proto`.
+/// CRIU's record of a file that was deleted while still open (`remap-file-path.proto`).
 #[derive(Clone, PartialEq, prost::Message)]
 struct RemapEntry {
-    /// How CRIU preserved the unlinked file: as a ghost file in an image (1), or with a new hard link (0 or
-    /// unset).
+    /// How CRIU preserved the unlinked file: by copying it into a "ghost file" image (1), or with a new hard
+    /// link (0 or unset).
     #[prost(int32, optional, tag = "3")]
     kind: Option<i32>,
 }
 
-/// Returns whether the dump created new hard links to unlinked open files (`--link-remap`), and so changed
-/// the container's filesystem.
+/// Returns whether the CRIU dump created new hard links to unlinked open files (`--link-remap`), and so
+/// changed the container's filesystem.
 pub fn has_link_remaps(images: &Path) -> Result<bool, ImagePatchError> {
     let path = images.join("remap-fpath.img");
     match fs::read(&path) {
@@ -154,8 +158,8 @@ fn contains_link_remap(image: &[u8]) -> Result<bool, &'static str> {
     Ok(false)
 }
 
-/// Remaps the user namespace in the images to the host IDs starting at `base`. Idempotent. Images without a
-/// user namespace are left unchanged.
+/// Remaps the user namespace in the CRIU images to the host UIDs and GIDs starting at `base`. Idempotent.
+/// Images without a user namespace are left unchanged.
 ///
 /// # Errors
 /// Fails if the images cannot be read or written, or if they map IDs outside a single container's range.
@@ -191,8 +195,8 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     Ok([&image[..MAGIC_BYTES], &length.to_le_bytes(), &entry].concat())
 }
 
-/// Shifts an ID map to start at host ID `base`. Its extents must be contiguous on the host and fit in one
-/// container's range.
+/// Shifts a user namespace's UID or GID map to start at host ID `base`. Its extents must be contiguous on the
+/// host and fit in one container's ID range.
 fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     map.sort_by_key(|extent| extent.lower_first);
     let former = map.first()?.lower_first;
@@ -207,7 +211,7 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     Some(())
 }
 
-/// Applies `edit` to an image file and writes it back if the contents changed.
+/// Applies `edit` to a CRIU image file and writes it back if the contents changed.
 fn patch(
     path: &Path,
     edit: impl FnOnce(&mut [u8]) -> Result<(), &'static str>,
@@ -219,7 +223,7 @@ fn patch(
     if image == before { Ok(()) } else { fs::write(path, image).map_err(io) }
 }
 
-/// Returns the offset and bytes of an image's first entry.
+/// Returns the offset and bytes of the first protobuf entry in a CRIU image file.
 fn first_entry(image: &[u8], magic_bytes: usize) -> Result<(usize, &[u8]), &'static str> {
     let start = magic_bytes + size_of::<u32>();
     let stated = image.get(magic_bytes..start).ok_or("truncated header")?;
@@ -229,7 +233,7 @@ fn first_entry(image: &[u8], magic_bytes: usize) -> Result<(usize, &[u8]), &'sta
     Ok((start, entry))
 }
 
-/// Returns the offset of the network namespace ID in the inventory image.
+/// Returns the byte offset of the network namespace ID in CRIU's `inventory.img`.
 fn network_id(image: &[u8]) -> Result<usize, &'static str> {
     let (start, entry) = first_entry(image, INVENTORY_MAGIC_BYTES)?;
     if start + entry.len() != image.len() {
@@ -241,7 +245,7 @@ fn network_id(image: &[u8]) -> Result<usize, &'static str> {
     Ok(start + ids + network)
 }
 
-/// Returns the in-container thread IDs of the root process in a `pstree` image.
+/// Returns the in-container thread IDs of the root process in CRIU's `pstree.img`.
 fn threads_of_root(image: &[u8]) -> Result<Vec<u64>, &'static str> {
     let (_, mut entry) = first_entry(image, MAGIC_BYTES)?;
     let mut threads = Vec::new();
@@ -252,7 +256,7 @@ fn threads_of_root(image: &[u8]) -> Result<Vec<u64>, &'static str> {
     if threads.is_empty() { Err("root process has no threads") } else { Ok(threads) }
 }
 
-/// Returns the offset and length of the parent-death signal in a thread's `core` image.
+/// Returns the byte offset and length of the parent-death signal in a thread's CRIU `core` image.
 fn parent_death_signal(image: &[u8]) -> Result<Option<(usize, usize)>, &'static str> {
     let (start, entry) = first_entry(image, MAGIC_BYTES)?;
     let (core, length) = field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("missing thread_core")?;

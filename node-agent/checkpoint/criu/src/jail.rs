@@ -24,11 +24,12 @@ use rustix::process::{chdir, pivot_root, umask};
 /// Host paths needed to execute CRIU or its wrapper script.
 const EXECUTABLE_PATHS: [&str; 6] = ["/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache"];
 
-/// Kernel filesystems and devices that CRIU needs. Their submounts, such as the node's cgroups, are left out
-/// of the jail.
+/// Kernel filesystems and devices that CRIU needs in its jail (minimal root filesystem). Their submounts,
+/// such as the node's cgroups, are left out.
 const KERNEL_PATHS: [&str; 5] = ["/proc", "/sys", "/dev/null", "/dev/zero", "/dev/urandom"];
 
-/// Temporary mount point of the node's root while the jail is populated.
+/// Temporary mount point of the node's root filesystem while CRIU's jail (minimal root filesystem) is
+/// populated.
 const OLD_ROOT: &CStr = c".node";
 
 /// How a host path is bind-mounted into the CRIU jail.
@@ -41,12 +42,14 @@ pub enum BindMode {
     Recursive,
 }
 
-/// The layout of CRIU's root filesystem, computed before the fork.
+/// The layout of the minimal root filesystem that confines CRIU during a restore. Computed before CRIU is
+/// forked.
 #[derive(Debug)]
 pub struct Jail {
-    /// Mount points and their ancestors, each with an is-directory flag. Parents sort first.
+    /// The mount points in CRIU's jail and their ancestors, each with an is-directory flag. Parents sort
+    /// first.
     mount_points: BTreeSet<(CString, bool)>,
-    /// Bind mount sources, keyed by target path in the jail. Parents sort first.
+    /// Bind mount sources, keyed by target path in CRIU's jail. Parents sort first.
     binds: BTreeMap<CString, (CString, BindMode)>,
 }
 
@@ -68,7 +71,8 @@ pub fn open_detached(dir: &Path) -> io::Result<OwnedFd> {
 }
 
 impl Jail {
-    /// Plans a jail in which `program` can run.
+    /// Plans a jail (minimal root filesystem) with the binaries, libraries and devices that `program` needs
+    /// to run.
     pub(crate) fn for_program(program: &Path) -> io::Result<Self> {
         // CRIU assembles the container's mount tree under `/tmp`.
         let mut jail = Self { mount_points: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
@@ -84,7 +88,7 @@ impl Jail {
         Ok(jail)
     }
 
-    /// Adds a bind mount of the host path `source` at `at` in the jail.
+    /// Adds a bind mount of the host path `source` at `at` in CRIU's jail.
     pub(crate) fn bind(&mut self, source: &Path, at: &Path, mode: BindMode) -> io::Result<()> {
         let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
         let at: PathBuf = Path::new("/").join(at).components().collect();
@@ -96,8 +100,8 @@ impl Jail {
         Ok(())
     }
 
-    /// Builds the jail and pivots into it. Runs between fork and exec in the child's private mount namespace,
-    /// so it must not allocate.
+    /// Builds CRIU's jail (minimal root filesystem) and enters it with pivot_root(2). Runs between fork and
+    /// exec in the child's private mount namespace, so it must not allocate.
     pub fn enter(&self) -> io::Result<()> {
         let inert = MountFlags::NOSUID | MountFlags::NODEV;
         // Any directory works as the mount point. Its original contents are visible again after
@@ -122,7 +126,8 @@ impl Jail {
         Ok(rmdir(OLD_ROOT)?)
     }
 
-    /// Creates the mount points. Must run before any bind mount, so that nothing is created on the host.
+    /// Creates the mount points in CRIU's jail. Must run before any bind mount, so that nothing is created in
+    /// a host directory.
     fn create_mount_points(&self) -> io::Result<()> {
         let before = umask(Mode::empty());
         for (place, is_directory) in &self.mount_points {

@@ -29,7 +29,7 @@ use nix::unistd::Pid;
 use crate::SharedNamespaces;
 use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
 
-/// Timeout for the tracer thread to report a step that should already be complete.
+/// Timeout for the thread that ptraces CRIU to report a step that should already be complete.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Length of the x86-64 `syscall` instruction.
@@ -46,8 +46,8 @@ pub struct NamespaceJoiner {
 }
 
 impl NamespaceJoiner {
-    /// Attaches to a CRIU process that is waiting in `pre-restore`. `main` is a process in the namespaces to
-    /// join.
+    /// Starts ptracing a CRIU process that is waiting in its `pre-restore` hook. `main` is a process in the
+    /// namespaces that the restored container must join.
     pub fn start(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<Self> {
         let (sender, steps) = mpsc::channel();
         let trace = move || {
@@ -61,13 +61,14 @@ impl NamespaceJoiner {
         Ok(joining)
     }
 
-    /// Confirms that the restored init has joined the shared namespaces. Call this in `setup-namespaces`.
+    /// Confirms that the restored init process has joined the namespaces of the task's main container. Call
+    /// this in CRIU's `setup-namespaces` hook.
     pub fn finish(self) -> io::Result<()> {
         self.await_step()?;
         self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))
     }
 
-    /// Returns the tracer thread's error, if it has failed.
+    /// Returns the error of the thread that ptraces CRIU, if it has failed.
     pub fn failure(self) -> Option<io::Error> {
         self.steps.try_recv().ok()?.err()
     }
@@ -114,7 +115,8 @@ fn await_clone(criu: i32) -> io::Result<Registers> {
     }
 }
 
-/// Runs CRIU until a write (of an ID map) fails with `EPERM`, and makes that write appear to succeed.
+/// Runs the ptraced CRIU until a write (to `uid_map` or `gid_map`) fails with `EPERM`, and makes that write
+/// appear to succeed.
 fn fake_id_map_write(criu: i32) -> io::Result<()> {
     loop {
         let call = next_syscall_stop(criu)?;
@@ -197,7 +199,7 @@ impl CloneTracee {
         self.call(libc::SYS_wait4, [word(child.pid), 0]).map(drop)
     }
 
-    /// Injects a syscall with two arguments. Arguments three to five are zero.
+    /// Makes the ptraced process execute a syscall with two arguments. Arguments three to five are zero.
     fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
         let (rip, rax) = (self.clone.rip - SYSCALL_BYTES, number.cast_unsigned());
         let call = Registers { rip, rax, orig_rax: u64::MAX, rdi, rsi, rdx: 0, r10: 0, r8: 0, ..self.clone };

@@ -106,15 +106,16 @@ impl Criu {
         Ok(())
     }
 
-    /// Starts a CRIU process in the environment `place`. The process then waits for a request.
+    /// Starts a CRIU process with the given namespaces, cgroups and mounts. The process then waits for a
+    /// request.
     pub fn start(&self, environment: CriuEnvironment) -> Result<CriuSession, CriuSessionError> {
         let mut setup = environment.setup()?;
         setup.mounts.extend(self.cache.mount());
         CriuSession::start(&self.program, setup)
     }
 
-    /// Starts a CRIU process in the environment `place`, confined to a jail that exposes only the host data
-    /// paths in `shown`.
+    /// Starts a CRIU process in the environment `place`, confined to a minimal root filesystem. The only host
+    /// data that it can see are the paths in `shown`.
     pub fn start_jailed(
         &self,
         place: CriuEnvironment,

@@ -8,9 +8,9 @@ use std::path::Path;
 /// Number of CRIU log lines included in an error.
 const TAIL_LINES: usize = 12;
 
-/// Harmless lines that CRIU logs even on success: the limit cannot be raised without `CAP_SYS_RESOURCE`, the
-/// clone flags work on every kernel since 3.8, and CRIU finds our gate (`exclude::gate`) where it looks for
-/// a parent dump.
+/// Harmless lines that CRIU logs even on success, which are left out of errors: the open file limit cannot be
+/// raised without `CAP_SYS_RESOURCE`; the clone flags work on every kernel since 3.8; and where CRIU looks
+/// for a parent dump, it finds a file that Dray puts there to pause it (`exclude::gate`).
 const HARMLESS_LINES: [&str; 3] = [
     "Can't setup RLIMIT_NOFILE for self",
     "Set CLONE_PARENT | CLONE_NEWPID",
@@ -24,8 +24,8 @@ pub struct LogTail {
 }
 
 impl LogTail {
-    /// Reads the tail of the log at `path`. Never fails, because it runs while another error is being
-    /// reported: a read error becomes the text of the tail.
+    /// Reads the last lines of the CRIU log at `path`. Never fails, because it runs while another error is
+    /// being reported: a read error is returned in place of the lines.
     #[must_use]
     pub fn read(path: &Path) -> Self {
         match fs::read(path) {

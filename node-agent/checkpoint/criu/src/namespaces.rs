@@ -49,7 +49,7 @@ impl CriuEnvironment {
     }
 }
 
-/// The namespaces that a secondary container shares with the main container of its task.
+/// The namespaces that a sidecar or init container shares with the main container of its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SharedNamespaces {

@@ -37,10 +37,11 @@ pub enum NetworkLock {
     Skip = 3,
 }
 
-/// A file descriptor of the client that takes the place of a dumped resource.
+/// A file descriptor that CRIU uses during a restore in place of a dumped resource, such as a pipe
+/// (`--inherit-fd`).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct InheritFd {
-    /// The dumped resource to replace, for example `pipe:[4711]`.
+    /// The dumped resource that CRIU replaces with the inherited descriptor, for example `pipe:[4711]`.
     #[prost(string, required, tag = "1")]
     pub key: String,
     /// The descriptor number in the CRIU process.
@@ -51,7 +52,8 @@ pub struct InheritFd {
 /// The options of a CRIU dump or restore request.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CriuOptions {
-    /// The image directory: a descriptor of the *client*, opened by CRIU through `/proc/<client>/fd`.
+    /// The directory for CRIU's image files, as a descriptor of the RPC *client*, which CRIU opens through
+    /// `/proc/<client>/fd`.
     #[prost(int32, required, tag = "1")]
     pub images_dir_fd: i32,
     /// Root process of the tree to dump, as a PID in CRIU's PID namespace.
@@ -66,27 +68,27 @@ pub struct CriuOptions {
     /// CRIU log verbosity, from 0 (nothing) to 4 (everything).
     #[prost(int32, optional, tag = "9")]
     pub log_level: Option<i32>,
-    /// The log file's name within the work directory.
+    /// The name of CRIU's log file within its work directory.
     #[prost(string, optional, tag = "10")]
     pub log_file: Option<String>,
-    /// Send notifications to the client and wait for its replies.
+    /// Makes CRIU notify the RPC client at each hook, such as `post-dump`, and wait for its reply.
     #[prost(bool, optional, tag = "12")]
     pub notify_scripts: Option<bool>,
-    /// The mount point that becomes the restored tree's root.
+    /// The mount point that becomes the root directory of the restored processes.
     #[prost(string, optional, tag = "13")]
     pub root: Option<String>,
-    /// The directory for CRIU's log, as a descriptor of the client.
+    /// The directory for CRIU's log, as a descriptor of the RPC client.
     #[prost(int32, optional, tag = "17")]
     pub work_dir_fd: Option<i32>,
     /// Allow dumping unlinked open files that still have other hard links.
     #[prost(bool, optional, tag = "18")]
     pub link_remap: Option<bool>,
-    /// Descriptors that replace dumped resources.
+    /// File descriptors that CRIU uses during a restore in place of dumped resources, such as pipes.
     #[prost(message, repeated, tag = "27")]
     pub inherit_fd: Vec<InheritFd>,
     #[prost(enumeration = "CgroupMode", optional, tag = "34")]
     pub manage_cgroups_mode: Option<i32>,
-    /// Maximum size in bytes of an unlinked file that is stored in the images (a ghost file).
+    /// Maximum size in bytes of an unlinked open file that CRIU copies into its images (a "ghost file").
     #[prost(uint32, optional, tag = "35")]
     pub ghost_limit: Option<u32>,
     /// Paths in the container that CRIU scans to resolve the files of inotify watches.
@@ -101,7 +103,7 @@ pub struct CriuOptions {
     /// The freezer cgroup that contains the threads to dump.
     #[prost(string, optional, tag = "44")]
     pub freeze_cgroup: Option<String>,
-    /// Pass pseudoterminal masters to the client.
+    /// Makes CRIU pass the masters of restored pseudoterminals to the RPC client.
     #[prost(bool, optional, tag = "50")]
     pub orphan_pts_master: Option<bool>,
     /// A CRIU config file with additional options in command-line syntax.
@@ -131,7 +133,7 @@ pub struct CriuFeatures {
 pub struct CriuRequest {
     #[prost(enumeration = "Kind", required, tag = "1")]
     pub kind: i32,
-    /// Set in dump and restore requests.
+    /// CRIU's options. Set only in dump and restore requests.
     #[prost(message, optional, tag = "2")]
     pub options: Option<CriuOptions>,
     /// Set in the reply to a notification: whether CRIU should continue.
@@ -140,7 +142,7 @@ pub struct CriuRequest {
     /// Makes CRIU wait for another request after this one.
     #[prost(bool, optional, tag = "4")]
     pub keep_open: Option<bool>,
-    /// Set in feature check requests.
+    /// The optional CRIU features to check. Set only in feature check requests.
     #[prost(message, optional, tag = "5")]
     pub features: Option<CriuFeatures>,
 }
@@ -182,28 +184,28 @@ pub struct CriuResponse {
     pub kind: i32,
     #[prost(bool, required, tag = "2")]
     pub success: bool,
-    /// Set in the response to a restore request.
+    /// The result of a CRIU restore. Set only in the response to a restore request.
     #[prost(message, optional, tag = "4")]
     pub restore: Option<RestoreResult>,
-    /// Set if the message is a notification.
+    /// The hook that CRIU has reached. Set only if the message is a notification.
     #[prost(message, optional, tag = "5")]
     pub notify: Option<Notify>,
     /// The `errno` of a failure, if CRIU has one.
     #[prost(int32, optional, tag = "7")]
     pub errno: Option<i32>,
-    /// Set in the response to a feature check.
+    /// The optional features that CRIU supports. Set only in the response to a feature check.
     #[prost(message, optional, tag = "8")]
     pub features: Option<CriuFeatures>,
     /// The *first* error that CRIU logged, which is not necessarily the fatal one.
     #[prost(string, optional, tag = "9")]
     pub message: Option<String>,
-    /// Set in the response to a version request.
+    /// CRIU's version. Set only in the response to a version request.
     #[prost(message, optional, tag = "10")]
     pub version: Option<VersionNumbers>,
 }
 
 impl CriuRequest {
-    /// Creates a request of type `kind` with no other fields set.
+    /// Creates a CRIU RPC request of type `kind` with no other fields set.
     #[must_use]
     pub fn of(kind: Kind) -> Self {
         Self { kind: kind as i32, ..Self::default() }

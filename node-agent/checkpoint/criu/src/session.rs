@@ -42,17 +42,17 @@ pub enum CriuEvent {
     PreDump,
     /// During a dump: CRIU has seized the threads but has not inspected them yet.
     QueryExtFiles,
-    /// During a dump: the images are complete and the threads are stopped. If the hook refuses, CRIU releases
-    /// the threads; otherwise it kills them.
+    /// During a dump: CRIU's image files are complete and the container's threads are stopped. If the hook
+    /// returns an error, CRIU releases the threads; otherwise it kills them.
     PostDump,
-    /// During a restore: CRIU has read the images.
+    /// During a restore: CRIU has read its image files.
     PreRestore,
-    /// During a restore: init exists in its namespaces and has no children yet. Its network namespace is
-    /// empty.
+    /// During a CRIU restore: the container's init process exists in its namespaces and has no children yet.
+    /// Its network namespace is empty.
     SetupNamespaces,
-    /// During a restore: the mounts and all other namespaces exist.
+    /// During a CRIU restore: the container's mounts and all its other namespaces exist.
     PostSetupNamespaces,
-    /// During a restore: the notification carries the descriptor of a pseudoterminal master.
+    /// During a restore: CRIU hands over the file descriptor of a pseudoterminal master.
     OrphanPtsMaster,
     /// During a restore: the container is fully restored but has not run yet. **This is the last chance to
     /// abort.**
@@ -61,7 +61,7 @@ pub enum CriuEvent {
     PreResume,
     /// During a restore: the container is running.
     PostResume,
-    /// Another event, such as `network-lock` or `network-unlock`.
+    /// Another CRIU hook, such as `network-lock` or `network-unlock`.
     Other(String),
 }
 
@@ -83,21 +83,21 @@ impl CriuEvent {
     }
 }
 
-/// A message from CRIU reporting that it has reached an [`CriuEvent`].
+/// A message from CRIU reporting that it has reached a hook point ([`CriuEvent`]).
 #[derive(Debug)]
 pub struct CriuNotification {
     pub event: CriuEvent,
     /// PID of the restored init. CRIU sends it at `setup-namespaces` and `post-restore`.
     pub pid: Option<i32>,
-    /// A file descriptor attached to the notification.
+    /// A file descriptor that CRIU attached to the notification, such as a pseudoterminal master.
     pub fd: Option<OwnedFd>,
 }
 
-/// The error with which a hook aborts a dump or restore.
+/// The error with which a hook callback aborts a CRIU dump or restore.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{reason}")]
 pub struct HookRefusal {
-    /// User-facing explanation of why the hook refused.
+    /// User-facing explanation of why the hook aborted the CRIU dump or restore.
     pub reason: String,
 }
 
@@ -142,10 +142,10 @@ pub enum CriuSessionError {
     /// CRIU reported a failure and rolled back its changes.
     #[error("CRIU failed: {log}")]
     Failed { log: LogTail },
-    /// A hook refused to continue, and CRIU rolled back its changes.
+    /// A hook callback aborted the dump or restore, and CRIU rolled back its changes.
     #[error("aborted in CRIU's {event:?} hook")]
     Refused {
-        /// The event at which the hook refused.
+        /// The CRIU hook point at which the dump or restore was aborted.
         event: CriuEvent,
         #[source]
         reason: HookRefusal,
@@ -184,8 +184,8 @@ impl CriuEnvironment {
     }
 }
 
-/// Opens, for each hierarchy, `cgroup.procs` of the cgroup that CRIU joins temporarily and of this process's
-/// cgroup, to which it returns.
+/// Opens two `cgroup.procs` files per cgroup hierarchy: that of the cgroup which CRIU joins briefly to make
+/// it the root of its cgroup namespace, and that of this process's cgroup, to which CRIU then returns.
 fn open_cgroup_procs(dirs: &[PathBuf]) -> Result<CgroupNamespaceSetup, CriuSessionError> {
     let open_procs = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
     let back = crate::cgroups::own_cgroups(dirs)
@@ -323,7 +323,7 @@ impl CriuSession {
         CriuSessionError::Exited { status, stderr, log: LogTail::read(log) }
     }
 
-    /// Closes the socket, waits for CRIU to exit on its own and returns its exit status as text.
+    /// Closes the RPC socket, waits for CRIU to exit on its own and returns its exit status as text.
     fn close_and_wait(&mut self) -> String {
         drop(self.socket.take());
         // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops. So poll
@@ -353,7 +353,7 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     }
 }
 
-/// Converts an error and its causes into a hook refusal, which holds only text.
+/// Converts an error and its causes into the text-only error with which a hook aborts a CRIU dump or restore.
 pub fn refusal(error: &dyn std::error::Error) -> HookRefusal {
     HookRefusal { reason: chain(error) }
 }

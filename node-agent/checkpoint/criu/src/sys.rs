@@ -20,14 +20,14 @@ use crate::jail::Jail;
 pub(crate) struct ChildSetup {
     /// Descriptors that stay open across exec and keep their numbers.
     pub(crate) inherit: Vec<OwnedFd>,
-    /// The network namespace that the child enters.
+    /// The network namespace that the child process enters before exec.
     pub(crate) network: Option<OwnedFd>,
-    /// The cgroup namespace that the child creates.
+    /// The cgroup namespace that the child process creates before exec.
     pub(crate) cgroups: Option<CgroupNamespaceSetup>,
-    /// Mounts that the child creates in a new mount namespace. With no mounts and no jail, the child stays in
-    /// its parent's namespace.
+    /// Mounts that the child process creates in a new mount namespace. With no mounts and no `jail`, it stays
+    /// in its parent's mount namespace.
     pub(crate) mounts: Vec<ChildMount>,
-    /// The root directory that the child switches to, in a new mount namespace.
+    /// The minimal root filesystem that the child process pivots into, in a new mount namespace.
     pub(crate) jail: Option<Jail>,
 }
 
@@ -35,10 +35,11 @@ pub(crate) struct ChildSetup {
 /// namespace's roots.
 #[derive(Debug)]
 pub(crate) struct CgroupNamespaceSetup {
-    /// The `cgroup.procs` files of the cgroups that become the namespace's roots.
+    /// The `cgroup.procs` files of the cgroups that become the new cgroup namespace's roots.
     pub(crate) root_procs: Vec<OwnedFd>,
-    /// The `cgroup.procs` files of the cgroups to return to. They are opened in advance, because inside the
-    /// new namespace they may be invisible or, with `nsdelegate`, inaccessible.
+    /// The `cgroup.procs` files of the cgroups that the child process returns to after creating its cgroup
+    /// namespace. They are opened in advance, because inside that namespace they may be invisible or, with
+    /// `nsdelegate`, inaccessible.
     pub(crate) original_procs: Vec<OwnedFd>,
 }
 

@@ -12,20 +12,20 @@ use std::path::Path;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use thiserror::Error;
 
-/// Size limit for an image that validation reads.
+/// Size limit for a CRIU image file that is read for validation before a restore.
 pub const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// Maximum number of fields in one message. Bounds memory use, because a parsed field is larger than its
-/// encoding.
+/// Maximum number of fields in one protobuf message. Bounds memory use, because a parsed field is larger than
+/// its encoding.
 const FIELDS_MAX: usize = 1 << 20;
 
 /// An error parsing a protobuf message in a CRIU image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MalformedMessage {
-    /// The bytes are not a valid message, or have too many fields.
+    /// The bytes are not a valid protobuf message, or have too many fields.
     #[error("protobuf message is corrupt or too long")]
     Corrupt,
-    /// The field with this number is missing, duplicated or invalid.
+    /// The protobuf field with this number is missing, duplicated or invalid.
     #[error("protobuf field {0} is missing, duplicated or has an invalid value")]
     Field(u32),
 }
@@ -40,7 +40,7 @@ enum Value<'a> {
     Bytes(Cow<'a, [u8]>),
 }
 
-/// Parses the length-prefixed entries of a CRIU image. `encode_body` starts after the magic numbers.
+/// Parses the length-prefixed protobuf entries of a CRIU image. `body` is the part after the magic numbers.
 pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
@@ -88,28 +88,28 @@ impl<'a> RawMessage<'a> {
         out
     }
 
-    /// Replaces all values of a field with the given 32-bit integers.
+    /// Replaces all values of a protobuf field with the given 32-bit integers.
     pub fn set_numbers(&mut self, field: u32, numbers: impl IntoIterator<Item = u32>) {
         self.set(field, numbers.into_iter().map(|number| Value::Number(number.into())));
     }
 
-    /// Replaces all values of a field with one 64-bit integer.
+    /// Replaces all values of a protobuf field with one 64-bit integer.
     pub fn set_long(&mut self, field: u32, number: u64) {
         self.set(field, std::iter::once(Value::Number(number)));
     }
 
-    /// Replaces all values of a field with the given strings or encoded messages.
+    /// Replaces all values of a protobuf field with the given strings or encoded messages.
     pub fn set_bytes(&mut self, field: u32, all: impl IntoIterator<Item = impl Into<Vec<u8>>>) {
         self.set(field, all.into_iter().map(|bytes| Value::Bytes(Cow::Owned(bytes.into()))));
     }
 
-    /// Parses the messages in a repeated field.
+    /// Parses the nested messages in a repeated protobuf field.
     pub fn messages(&self, field: u32) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
         self.values(field)
             .map(move |value| RawMessage::parse(value.bytes().ok_or(MalformedMessage::Field(field))?))
     }
 
-    /// Returns the path in a required field.
+    /// Returns the file path in a required protobuf field.
     ///
     /// # Errors
     /// Fails if the field is missing, duplicated, not a string, or contains a NUL byte.
@@ -126,27 +126,27 @@ impl<'a> RawMessage<'a> {
         self.values(field).next().is_some()
     }
 
-    /// Parses the message in a required field.
+    /// Parses the nested message in a required protobuf field.
     pub fn message(&self, field: u32) -> Result<RawMessage<'_>, MalformedMessage> {
         RawMessage::parse(self.bytes(field)?)
     }
 
-    /// Returns the bytes of a required field.
+    /// Returns the bytes of a required protobuf field.
     pub fn bytes(&self, field: u32) -> Result<&[u8], MalformedMessage> {
         self.only(field)?.and_then(Value::bytes).ok_or(MalformedMessage::Field(field))
     }
 
-    /// Returns a 32-bit integer field. A missing field reads as zero, as it does in CRIU.
+    /// Returns a 32-bit integer protobuf field. A missing field reads as zero, as it does in CRIU.
     pub fn number(&self, field: u32) -> Result<u32, MalformedMessage> {
         u32::try_from(self.long(field)?).map_err(|_| MalformedMessage::Field(field))
     }
 
-    /// Returns a 64-bit integer field. A missing field reads as zero, as it does in CRIU.
+    /// Returns a 64-bit integer protobuf field. A missing field reads as zero, as it does in CRIU.
     pub fn long(&self, field: u32) -> Result<u64, MalformedMessage> {
         self.only(field)?.map_or(Some(0), Value::number).ok_or(MalformedMessage::Field(field))
     }
 
-    /// Returns the 32-bit integers in a repeated field.
+    /// Returns the 32-bit integers in a repeated protobuf field.
     pub fn numbers(&self, field: u32) -> Result<Vec<u32>, MalformedMessage> {
         let numbers = self.values(field).map(|value| u32::try_from(value.number()?).ok());
         numbers.collect::<Option<_>>().ok_or(MalformedMessage::Field(field))

@@ -6,7 +6,8 @@ use std::ops::Range;
 use crate::attributes::is_local;
 use crate::record::{Attribute, Entry, EntryKind};
 
-/// Restrictions on the entries of a received directory tree.
+/// Restrictions on the file types, owners and extended attributes in a directory tree received from another
+/// node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreePolicy {
     pub purpose: TreePurpose,
@@ -14,10 +15,10 @@ pub struct TreePolicy {
     pub owners: Vec<Range<u32>>,
 }
 
-/// How a transferred directory tree is used, which determines the entries it may contain.
+/// How a transferred directory tree is used, which determines the file types and attributes it may contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreePurpose {
-    /// An overlayfs upper directory.
+    /// A container's writable layer: an overlayfs upper directory.
     Layer,
     /// A directory that is mounted into the container as is.
     Data,
@@ -26,7 +27,8 @@ pub enum TreePurpose {
 }
 
 impl TreePolicy {
-    /// Returns the reason why an entry violates the policy, if it does.
+    /// Returns the reason why a received file's type, owner or extended attributes are forbidden, if they
+    /// are.
     pub(super) fn violation(&self, entry: &Entry) -> Option<String> {
         if self.purpose == TreePurpose::PlainFiles && !is_plain_file(entry) {
             return Some("must be a regular file without setuid or setgid bits".to_owned());

@@ -1,4 +1,5 @@
-//! Validates and applies the records of one file transfer round on the target.
+//! Validates and applies, on the migration's target node, the records of one file transfer round (one
+//! incremental pass over a directory tree).
 
 use crate::error::{TreeApplyError, failed, invalid_stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,16 +21,18 @@ use crate::tree::TreeModel;
 /// The unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Applies one round's records to the file system, and mirrors every change in `tree`.
+/// Applies the records of one file transfer round to the target node's file system, and mirrors every change
+/// in the in-memory model `tree`.
 pub(super) struct RoundApplier<'a> {
     root: &'a TreeRoot,
     tree: &'a mut TreeModel,
     /// The most recently used directory, cached because consecutive entries are usually siblings.
     parent: Option<(Vec<u8>, OwnedFd)>,
     open: Option<OpenFile>,
-    /// Directories whose times are set at the end of the round, because changing a child updates them.
+    /// Directories whose modification times are set only at the end of the file transfer round, because
+    /// changing a child would overwrite them.
     directories: BTreeMap<Vec<u8>, Entry>,
-    /// Limit on the total disk usage of all files.
+    /// Limit on the total disk usage of all received files.
     max_bytes: u64,
     summary: FileRoundStats,
 }
@@ -39,11 +42,12 @@ struct OpenFile {
     fd: OwnedFd,
     entry: Entry,
     blocks: BlockChecksums,
-    /// End offset of the last data block or hole received.
+    /// File offset at which the last received data block or hole ends.
     end: u64,
-    /// Blocks below this index were touched in this round, so their old checksums have been discarded.
+    /// File blocks below this index were touched in this transfer round, so their old checksums have been
+    /// discarded.
     touched_blocks: u64,
-    /// Bytes written to the file in this round.
+    /// Bytes written to the file in this transfer round.
     written_bytes: u64,
 }
 
@@ -57,8 +61,8 @@ impl<'a> RoundApplier<'a> {
         self.summary
     }
 
-    /// Applies one record. Returns the round's final record, which holds the expected digest of the tree,
-    /// once it arrives.
+    /// Applies one file transfer record. If it is the round's final record, which holds the expected digest
+    /// of the directory tree, returns it.
     pub(super) fn apply_record(&mut self, record: TreeRecord<'_>) -> Result<Option<End>, TreeApplyError> {
         match record {
             TreeRecord::Start(_) => return invalid_stream("duplicate start record"),
@@ -124,8 +128,8 @@ impl<'a> RoundApplier<'a> {
         self.apply_metadata(entry)
     }
 
-    /// Applies the metadata of an entry that has no content. Directory times are deferred to the end of the
-    /// round.
+    /// Applies the metadata of a received directory entry without changing its content. A directory's
+    /// modification time is deferred to the end of the transfer round.
     fn apply_metadata(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
         let (parent, name) = self.locate(&entry.path)?;
         set_metadata(parent, name, &entry)?;
@@ -257,8 +261,8 @@ impl<'a> RoundApplier<'a> {
 }
 
 impl OpenFile {
-    /// Validates and advances to the next data block or hole. Discards the old checksums of blocks that it
-    /// touches for the first time in this round.
+    /// Checks that the next received data block or hole is in order and within the file, and advances past
+    /// it. Discards the old checksums of blocks that it touches for the first time in this transfer round.
     fn advance(&mut self, offset: u64, length: u64) -> Result<(), TreeApplyError> {
         let end = offset.checked_add(length).filter(|end| *end <= self.entry.size);
         let Some(end) = end else { return invalid_stream("file data beyond the end of the file") };
@@ -291,7 +295,7 @@ impl OpenFile {
     }
 }
 
-/// Validates the fields common to all entry types.
+/// Validates the metadata common to all received file types: extended attributes, mode, mtime and owner.
 fn check(entry: &Entry) -> Result<(), TreeApplyError> {
     let mut names = BTreeSet::new();
     if !entry.attributes.iter().all(|attribute| names.insert(&attribute.name)) {

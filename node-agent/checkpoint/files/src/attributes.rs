@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use crate::frame;
 use crate::record::Attribute;
 
-/// Node-local attributes, which are meaningless on another node: overlayfs layer bookkeeping
+/// Node-local extended attributes, which are meaningless on another node: overlayfs layer bookkeeping
 /// (Documentation/filesystems/overlayfs.rst), security labels from the node's policy, and XFS and btrfs
 /// internals.
 const NODE_LOCAL_XATTRS: [&[u8]; 13] = [
@@ -30,15 +30,15 @@ const NODE_LOCAL_XATTRS: [&[u8]; 13] = [
     b"btrfs.compression",
 ];
 
-/// Maximum size of an attribute value, and of the list of attribute names (xattr(7)).
+/// Maximum size of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
 const XATTR_BYTES_MAX: usize = 1 << 16;
 
-/// Maximum total size of an entry's attributes. They must fit in one record with the rest of the entry's
-/// metadata.
+/// Maximum total size of a file's extended attributes. They must fit in one file transfer record with the
+/// rest of the file's metadata.
 const TOTAL_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX / 2;
 
-/// Reads an entry's attributes except the node-local ones, sorted by name. Returns `None` if they are too
-/// large to send; on tmpfs they can reach hundreds of megabytes.
+/// Reads a file's extended attributes, sorted by name, except node-local ones such as SELinux labels. Returns
+/// `None` if they are too large to send; on tmpfs they can reach hundreds of megabytes.
 pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attribute>>, Errno> {
     let entry = path(directory, name);
     let (mut found, mut bytes) = (Vec::new(), 0);
@@ -57,7 +57,8 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
     Ok(Some(found))
 }
 
-/// Replaces an entry's attributes with `wanted`. Node-local attributes are left unchanged.
+/// Replaces a file's extended attributes with `wanted`. Node-local ones, such as SELinux labels, are left
+/// unchanged.
 pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> Result<(), Errno> {
     let entry = path(directory, name);
     for name in names(&entry)? {
@@ -86,8 +87,8 @@ fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
-/// Builds a `/proc/self/fd` path to the entry, because the xattr syscalls have no variants that take a
-/// directory descriptor.
+/// Builds a `/proc/self/fd` path to the file `name` in `directory`, because the xattr syscalls have no
+/// variants that take a directory descriptor.
 fn path(directory: &OwnedFd, name: &OsStr) -> PathBuf {
     Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
 }

@@ -1,4 +1,5 @@
-//! Per-block checksums of file content, maintained by both source and target.
+//! Per-block checksums of file content, which both the source and the target of a file transfer maintain so
+//! that only changed blocks are sent.
 //!
 //! A block's checksum is the sum of the checksums of its *pieces* (its non-hole extents); a block that is
 //! entirely a hole has none. Both the source, which reads pieces, and the target, which receives them, can
@@ -11,10 +12,11 @@ use twox_hash::XxHash3_64;
 
 use crate::record::BLOCK_BYTES;
 
-/// Minimum block size. Small enough that one changed database page causes little extra traffic.
+/// Minimum size of a checksummed file block. Small enough that one changed database page causes little extra
+/// traffic.
 const BLOCK_BYTES_MIN: u64 = 16 << 10;
 
-/// Approximate number of blocks per file. Larger files get larger blocks.
+/// Approximate number of checksummed blocks per file. Larger files get larger blocks.
 const BLOCKS_PER_FILE: u64 = 16 << 10;
 
 /// The block checksums of one file. Takes 16 bytes of memory per non-hole block, at most 0.1% of the content
@@ -28,14 +30,15 @@ pub(super) struct BlockChecksums {
 }
 
 impl BlockChecksums {
-    /// Creates an empty set with a block size suited to a file of `size` bytes. The block size stays fixed
-    /// when the file grows.
+    /// Creates an empty set of block checksums, with a block size suited to a file of `size` bytes. The block
+    /// size stays fixed when the file grows.
     pub(super) fn for_file_size(size: u64) -> Self {
         let bytes = (size / BLOCKS_PER_FILE).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES as u64).next_power_of_two();
         Self { bytes: u32::try_from(bytes).unwrap_or(u32::MAX), sums: Vec::new() }
     }
 
-    /// Creates an empty set with the given block size. Returns `None` if the size is invalid.
+    /// Creates an empty set of block checksums with the given block size. Returns `None` if the size is
+    /// invalid.
     pub(super) fn with_block_size(bytes: u32) -> Option<Self> {
         let valid =
             bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
@@ -46,12 +49,12 @@ impl BlockChecksums {
         self.bytes
     }
 
-    /// Returns the index of the block that contains `offset`.
+    /// Returns the index of the file block that contains `offset`.
     pub(super) fn index_of(&self, offset: u64) -> u64 {
         offset / u64::from(self.bytes)
     }
 
-    /// Returns the byte range of a block.
+    /// Returns the byte range that a block covers in its file.
     pub(super) fn range(&self, number: u64) -> Range<u64> {
         let begin = number.saturating_mul(u64::from(self.bytes));
         begin..begin.saturating_add(u64::from(self.bytes))
@@ -73,15 +76,15 @@ impl BlockChecksums {
         }
     }
 
-    /// Adds the checksum of a data extent to the block that contains it.
+    /// Adds the checksum of a data extent to the checksum of the file block that contains it.
     pub(super) fn add(&mut self, offset: u64, piece: &[u8]) {
         let number = self.index_of(offset);
         let sum = self.get(number).unwrap_or(0).wrapping_add(checksum(offset, piece));
         self.set(number, Some(sum));
     }
 
-    /// Removes the checksums of the given blocks. Returns the byte range spanning the removed checksums, if
-    /// there were any.
+    /// Removes the checksums of the given file blocks. Returns the byte range spanning the blocks that had
+    /// one, if any did.
     pub(super) fn clear(&mut self, numbers: Range<u64>) -> Option<Range<u64>> {
         let begin = self.sums.partition_point(|(number, _)| *number < numbers.start);
         let end = self.sums.partition_point(|(number, _)| *number < numbers.end);

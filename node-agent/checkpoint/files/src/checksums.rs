@@ -1,5 +1,5 @@
-//! Checksums a whole directory tree for `verify: contents`, without relying on file times or on state from
-//! the transfer rounds.
+//! Checksums a whole directory tree for the migration option `verify: contents`, without relying on file
+//! times or on state kept by the file transfer.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -14,8 +14,8 @@ use crate::root::{TreeRoot, joined, names};
 use crate::scan::size;
 use checkpoint_process::checksums::Checksums;
 
-/// Computes the checksums of a tree that isn't being modified. Ownership is omitted, because a checkpoint may
-/// be restored with different UIDs and GIDs.
+/// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a
+/// checkpoint may be restored with different UIDs and GIDs.
 pub(super) fn of_tree(root: &TreeRoot, prefix: &str) -> io::Result<Checksums> {
     let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
     while let Some(parent) = pending.pop() {

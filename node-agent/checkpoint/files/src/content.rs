@@ -1,5 +1,5 @@
-//! Sends the changed parts of a file: reads all of it, and emits the blocks whose checksums differ from the
-//! target's.
+//! Sends the changed parts of a file: reads all of it, and emits the blocks whose checksums differ from those
+//! of the target node's copy.
 
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -11,16 +11,18 @@ use crate::blocks::{BlockChecksums, checksum};
 use crate::frame::FrameError;
 use crate::record::{BLOCK_BYTES, Block, Hole, TreeRecord};
 
-/// Bytes per read. A multiple of every block size, so that no block spans two reads.
+/// Bytes of a file that are read at once. A multiple of every checksum block size, so that no block spans two
+/// reads.
 const WINDOW_BYTES: u64 = BLOCK_BYTES as u64;
 
-/// Whether a file was compared completely.
+/// Whether all of a file was compared with the target node's copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CompareOutcome {
     Complete,
-    /// The file shrank or the round ran out of time. The target's copy of the remainder is unchanged.
+    /// The file shrank or the transfer round ran out of time. The target node's copy of the rest of the file
+    /// is unchanged.
     Partial {
-        /// Size of the uncompared remainder.
+        /// Size of the part of the file that wasn't compared with the target node's copy.
         left_bytes: u64,
     },
 }
@@ -43,18 +45,19 @@ impl From<FrameError> for ContentError {
     }
 }
 
-/// Callback that receives the records for one file.
+/// Callback that sends the file transfer records (data blocks and holes) for one file.
 pub(super) type Emit<'a> = dyn FnMut(&TreeRecord<'_>) -> Result<(), FrameError> + 'a;
 
-/// Compares one file with the checksums of the target's copy.
+/// Compares one file with the block checksums of the target node's copy, to find the blocks to send.
 pub(super) struct FileDiff<'a> {
     pub(super) file: &'a OwnedFd,
     pub(super) size: u64,
-    /// Checksums of the target's copy, updated as blocks are sent.
+    /// Block checksums of the target node's copy of the file, updated as blocks are sent.
     pub(super) blocks: &'a mut BlockChecksums,
-    /// Read buffer for one window.
+    /// Buffer for the window (fixed-size chunk) of the file that is being compared.
     pub(super) buffer: &'a mut Vec<u8>,
-    /// Called before each window. Returning false stops the comparison.
+    /// Called before each chunk of the file is read. Returning false stops the comparison with the target
+    /// node's copy.
     pub(super) should_continue: &'a dyn Fn() -> bool,
 }
 
@@ -103,7 +106,8 @@ impl FileDiff<'_> {
         }
     }
 
-    /// Emits a hole for the blocks in `range` that hold data on the target, and removes their checksums.
+    /// Emits a hole record for the file blocks in `range` that hold data in the target node's copy, and
+    /// removes their checksums.
     fn emit_hole(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
         let length = u64::from(self.blocks.block_size());
         let numbers = range.start.div_ceil(length)..range.end.div_ceil(length);
@@ -112,8 +116,8 @@ impl FileDiff<'_> {
         emit(&TreeRecord::Hole(hole))
     }
 
-    /// Reads the data extents of a window into the buffer, starting at offset `data`. Returns `None` if the
-    /// file has shrunk.
+    /// Reads the data extents in the file range `window` into the buffer, starting at offset `data`. Returns
+    /// `None` if the file has shrunk.
     fn read(&mut self, window: Range<u64>, data: u64) -> Result<Option<Vec<Range<u64>>>, Errno> {
         let mut pieces = Vec::new();
         let mut begin = data;
@@ -138,7 +142,8 @@ impl FileDiff<'_> {
         Ok(Some(pieces))
     }
 
-    /// Compares the blocks of a window, and sends the changed ones.
+    /// Compares the blocks in the file range `window` with the target node's checksums, and sends the changed
+    /// ones.
     fn send_window(
         &mut self,
         window: Range<u64>,
@@ -176,13 +181,13 @@ enum Run {
     Hole,
 }
 
-/// The data and hole ranges to send for one window, with adjacent ranges merged.
+/// The data and hole ranges to send for one chunk of a file, with adjacent ranges merged.
 #[derive(Debug, Default)]
 struct Runs(Vec<(Run, Range<u64>)>);
 
 impl Runs {
-    /// Adds the data extents of a changed block. If the target has data in the block (`had`), also adds the
-    /// holes between them.
+    /// Adds the data extents of a changed file block to the ranges to send. If the target node's copy has
+    /// data in the block (`had`), also adds the holes between them.
     fn block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had: bool) {
         let mut at = block.start;
         for piece in pieces {
@@ -206,9 +211,9 @@ impl Runs {
     }
 }
 
-/// Appends a data extent, merging it with the previous one if they are adjacent, because the target receives
-/// and checksums them as one. Extents can be adjacent if the hole between them was filled concurrently, or
-/// was preallocated space that our own read cached.
+/// Appends a file's data extent, merging it with the previous one if they are adjacent, because the target
+/// node receives and checksums them as one. Extents can be adjacent if the hole between them was filled
+/// concurrently, or was preallocated space that our own read brought into the page cache.
 fn add_piece(pieces: &mut Vec<Range<u64>>, piece: Range<u64>) {
     match pieces.last_mut() {
         Some(last) if last.end == piece.start => last.end = piece.end,
@@ -220,7 +225,7 @@ fn clipped(range: &Range<u64>, to: &Range<u64>) -> Range<u64> {
     range.start.max(to.start)..range.end.min(to.end)
 }
 
-/// Converts an offset within a window to a buffer index.
+/// Converts an offset within the file chunk being read to a buffer index.
 fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
 }

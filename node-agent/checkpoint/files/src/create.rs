@@ -1,4 +1,4 @@
-//! Creates directory entries on the target and sets their metadata.
+//! Creates transferred files, directories and links on the target node, and sets their metadata.
 
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -39,7 +39,7 @@ pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<Ow
     open().map_err(|cause| failed("open", &entry.path, cause))
 }
 
-/// Creates an entry that has no content: a directory, symlink, device node, FIFO or socket.
+/// Creates a directory entry that has no content: a directory, symlink, device node, FIFO or socket.
 pub(super) fn create_node(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
     let mode = Mode::from_bits_truncate(entry.mode);
     let node = |kind, device| mknodat(parent, name, kind, mode, device);
@@ -56,7 +56,7 @@ pub(super) fn create_node(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Resu
     made.map_err(|cause| failed("create", &entry.path, cause))
 }
 
-/// Sets an entry's owner, mode and extended attributes. The owner comes first, because `chown` clears setuid
+/// Sets a file's owner, mode and extended attributes. The owner comes first, because `chown` clears setuid
 /// bits and file capabilities.
 pub(super) fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
     let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
@@ -72,7 +72,7 @@ pub(super) fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Res
         .map_err(|cause| failed("set the extended attributes of", &entry.path, cause))
 }
 
-/// Sets an entry's mtime, leaving its atime unchanged.
+/// Sets a file's mtime, leaving its atime unchanged.
 pub(super) fn set_times(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
     let modified = Timespec { tv_sec: entry.mtime_seconds, tv_nsec: i64::from(entry.mtime_nanoseconds) };
     let accessed = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };

@@ -1,4 +1,4 @@
-//! The errors of sending and of applying a round.
+//! Errors in sending a directory tree to another node, and in applying it there.
 use crate::frame::FrameError;
 use crate::record::FORMAT;
 use crate::record::path_of;
@@ -15,18 +15,17 @@ use thiserror::Error;
 pub enum TreeSendError {
     #[error("failed to {what} {path}")]
     Read {
-        /// What was tried.
+        /// The file operation that failed, as a verb.
         what: &'static str,
-        /// With what.
+        /// The file on which the operation failed.
         path: PathBuf,
-        /// Why it failed.
         #[source]
         cause: Errno,
     },
     /// A path can't be transferred, for example because it is too long.
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// Another file system is mounted inside the tree.
+    /// Another file system is mounted inside the directory tree being sent.
     #[error("cannot transfer {path}: it is on a different file system")]
     OtherFileSystem { path: PathBuf },
     #[error("extended attributes of {path} exceed the size limit for a transfer")]
@@ -37,10 +36,10 @@ pub enum TreeSendError {
         /// The mount point, as seen in the container.
         path: PathBuf,
     },
-    /// A file changed during a frozen round.
+    /// A file changed during a transfer round in which the container was supposed to be frozen.
     #[error("{path} changed while it was being sent")]
     Changed { path: PathBuf },
-    /// There are too many files, or their paths are too long.
+    /// The directory tree to send has too many files, or their paths are too long.
     #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
     TooMany,
     #[error("failed to list memory-mapped files")]
@@ -49,7 +48,7 @@ pub enum TreeSendError {
     Clock(#[source] nix::Error),
     #[error("failed to send the directory tree")]
     Send(#[from] FrameError),
-    /// An earlier round failed, so the target's state is unknown.
+    /// An earlier file transfer round failed, so the state of the target node's copy is unknown.
     #[error("file transfer cannot continue because an earlier round failed")]
     Poisoned,
 }
@@ -57,45 +56,41 @@ pub enum TreeSendError {
 /// An error while applying a file transfer round. The partly received tree is unusable and should be removed.
 #[derive(Debug, Error)]
 pub enum TreeApplyError {
-    /// The stream failed or is corrupt.
+    /// The file transfer stream failed or is corrupt.
     #[error("failed to receive the directory tree")]
     Receive(#[from] FrameError),
     #[error("failed to decode a file transfer record")]
     Decode(#[from] DecodeError),
-    /// The records violate the protocol.
+    /// The received records violate the file transfer protocol.
     #[error("invalid file transfer stream: {reason}")]
     InvalidStream { reason: &'static str },
     #[error("unsupported file transfer format {found} (this version reads format {FORMAT})")]
     Format { found: u32 },
-    /// A round was skipped or repeated.
+    /// A file transfer round was skipped or repeated.
     #[error("file transfer out of sequence: received round {found}, expected round {expected}")]
     Round { found: u32, expected: u32 },
-    /// The digests of the source's and the target's tree don't match.
+    /// The directory tree's digest differs between the source node and the target node.
     #[error("received directory tree differs from the source's")]
     Diverged,
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// An entry violates the [`TreePolicy`] policy.
+    /// A received file has a type, owner or extended attribute that the [`TreePolicy`] forbids.
     #[error("rejected transferred file {path:?}: it {reason}")]
     Forbidden { path: PathBuf, reason: String },
     #[error("destination directory {path} is not empty")]
-    NotEmpty {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// There are too many files, or their paths are too long.
+    NotEmpty { path: PathBuf },
+    /// The received directory tree has too many files, or their paths are too long.
     #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
     TooMany,
     #[error("received files exceed the limit of {max_bytes} bytes")]
     TooLarge { max_bytes: u64 },
-    /// A file system operation failed on the target.
+    /// A file system operation failed on the target node.
     #[error("failed to {what} {path}")]
     Io {
-        /// What was tried.
+        /// The file operation that failed, as a verb.
         what: &'static str,
-        /// With what.
+        /// The file on which the operation failed.
         path: PathBuf,
-        /// Why it failed.
         #[source]
         cause: Errno,
     },

@@ -9,8 +9,8 @@ use thiserror::Error;
 
 use crate::record::TreeRecord;
 
-/// Maximum payload size. Data blocks are much smaller, but an entry with many extended attributes may need
-/// this much.
+/// Maximum payload size of a frame in the file transfer stream. Data blocks are much smaller, but the
+/// metadata of a file with many extended attributes may need this much.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 const HEADER_BYTES: usize = 8;
@@ -19,21 +19,21 @@ const DIGEST_BYTES: usize = 32;
 /// An error while reading or writing the frames of a file transfer stream.
 #[derive(Debug, Error)]
 pub enum FrameError {
-    #[error("stream I/O failed")]
+    #[error("file transfer stream I/O failed")]
     Stream(#[from] io::Error),
-    /// The stream ended before its final frame.
-    #[error("stream truncated after {bytes} bytes")]
+    /// The file transfer stream ended before its final frame.
+    #[error("file transfer stream truncated after {bytes} bytes")]
     Truncated { bytes: u64 },
-    #[error("frame of {bytes} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")]
+    #[error("file transfer frame of {bytes} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")]
     TooLong { bytes: usize },
-    /// A frame is corrupt.
-    #[error("frame checksum mismatch at stream offset {bytes}")]
+    /// A frame of the file transfer stream is corrupt.
+    #[error("file transfer frame checksum mismatch at stream offset {bytes}")]
     Checksum {
-        /// Offset of the frame's payload in the stream.
+        /// Offset of the corrupt frame's payload in the file transfer stream.
         bytes: u64,
     },
-    /// Frames are missing, duplicated or out of order.
-    #[error("stream digest mismatch: frames are missing, duplicated or out of order")]
+    /// Frames of the file transfer stream are missing, duplicated or out of order.
+    #[error("file transfer stream digest mismatch: frames are missing, duplicated or out of order")]
     Digest,
 }
 
@@ -49,7 +49,7 @@ impl<W: Write> FrameWriter<W> {
         Self { out, digest: Context::new(&SHA256), bytes: 0 }
     }
 
-    /// Writes one frame whose payload is `head` followed by `data`.
+    /// Writes one frame, whose payload is `head` followed by `data`, to the file transfer stream.
     pub(super) fn write(&mut self, head: &[u8], data: &[u8]) -> Result<(), FrameError> {
         let bytes = head.len() + data.len();
         let length = u32::try_from(bytes).ok().filter(|_| (1..=PAYLOAD_BYTES_MAX).contains(&bytes));
@@ -63,13 +63,13 @@ impl<W: Write> FrameWriter<W> {
         self.put(data)
     }
 
-    /// Encodes a record and writes it as one frame.
+    /// Encodes a file transfer record and writes it to the stream as one frame.
     pub(super) fn record(&mut self, record: &TreeRecord<'_>) -> Result<(), FrameError> {
         let (head, data) = record.encode();
         self.write(&head, data)
     }
 
-    /// Writes the final frame and digest, and returns the stream's total length.
+    /// Ends the file transfer stream with its final frame and digest, and returns the stream's total length.
     pub(super) fn finish(mut self) -> Result<u64, FrameError> {
         self.put(&header(0, 0))?;
         let digest = self.digest.clone().finish();
@@ -98,7 +98,8 @@ impl<R: Read> FrameReader<R> {
         Self { source, digest: Context::new(&SHA256), bytes: 0, payload: Vec::new() }
     }
 
-    /// Returns the next payload, or `None` at the end of the stream once the digest is verified.
+    /// Returns the next frame's payload, or `None` at the end of the file transfer stream once its digest is
+    /// verified.
     pub(super) fn next(&mut self) -> Result<Option<&[u8]>, FrameError> {
         let mut header = [0; HEADER_BYTES];
         self.fill(&mut header)?;

@@ -45,36 +45,37 @@ pub use record::{DecodeError, InvalidPath};
 pub use source::{TreeSender, TreeState};
 pub use target::{TreeReceiver, sync};
 
-/// Statistics of one file transfer round.
+/// Statistics of one file transfer round (one incremental pass over a directory tree).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileRoundStats {
     /// Number of files, directories and other entries that were created or updated.
     pub entries: u64,
-    /// Bytes of file content, excluding holes.
+    /// Bytes of file content transferred, excluding holes in sparse files.
     pub data_bytes: u64,
-    /// Total length of the encoded stream.
+    /// Total length of the encoded file transfer stream, in bytes.
     pub stream_bytes: u64,
-    /// Number of entries deferred to the next round because they changed during this one.
+    /// Number of files and directories deferred to the next transfer round because they changed during this
+    /// one.
     pub skipped: u64,
 }
 
 /// The cost of reading file content to detect changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileReadStats {
-    /// Bytes of content examined, including holes.
+    /// Bytes of file content examined for changes, including holes in sparse files.
     pub bytes: u64,
-    /// Time spent reading and comparing, excluding time spent sending.
+    /// Time spent reading files and comparing their checksums, excluding time spent sending.
     pub took: Duration,
 }
 
 /// An estimate of what the next file transfer round would send.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PendingFileChanges {
-    /// Number of entries to create, update or remove.
+    /// Number of files and directories to create, update or remove on the target node.
     pub entries: u64,
-    /// Bytes of content that would be read to detect changes.
+    /// Bytes of file content that would be read to detect changes.
     pub read_bytes: u64,
-    /// Estimated bytes of content to send: for a file that was resent before, the same amount as then;
-    /// otherwise the whole file.
+    /// Estimated bytes of file content to send. A file that has had an incremental update counts with the
+    /// size of the last one; any other changed file counts in full.
     pub send_bytes: u64,
 }

@@ -17,18 +17,19 @@ use std::io::{self, BufRead, BufReader};
 use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
 use rustix::io::Errno;
 
-/// Magic number of the kernel's internal file system for io_setup(2) rings. A ring looks like a deleted file
-/// that still has another link.
+/// Magic number of the kernel's internal file system for io_setup(2) rings. A mapped ring would otherwise be
+/// mistaken for a deleted file that still has another hard link.
 const AIO_RING_MAGIC: FsWord = 0xa10a_10a1;
 
-/// The files of a tree that may be mapped with `MAP_SHARED` by a set of processes. May include false
-/// positives.
+/// The files of a directory tree that a set of processes may have memory-mapped with `MAP_SHARED`. May
+/// include false positives.
 #[derive(Debug, Default)]
 pub(super) struct MappedFiles {
     inodes: BTreeSet<u64>,
-    /// Base names of the mapped files on other devices. A base name is independent of the mount point.
+    /// Base names of memory-mapped files that appear on another device, such as a container's overlay. Unlike
+    /// a full path, a base name doesn't depend on the mount point.
     names: BTreeSet<Vec<u8>>,
-    /// Whether a mapped file couldn't be identified, so that every file must count as mapped.
+    /// Whether a memory-mapped file couldn't be identified, so that every file must count as mapped.
     any: bool,
 }
 
@@ -39,9 +40,9 @@ struct MappedFile {
     identity: MappedIdentity,
 }
 
-/// How to identify a file that is mapped through a different file system than the tree's, such as a
-/// container's overlay. An overlay reports its own device, and the lower file's inode number for a copied-up
-/// file.
+/// How to identify a memory-mapped file that a process opened through another file system than the
+/// transferred directory's, such as the container's overlay. Device and inode don't suffice: an overlay
+/// reports its own device, and the lower file's inode number for a copied-up file.
 #[derive(Debug, PartialEq, Eq)]
 enum MappedIdentity {
     /// The file's base name.
@@ -53,8 +54,8 @@ enum MappedIdentity {
 }
 
 impl MappedFiles {
-    /// Finds the files that the processes `tasks` currently map from a tree on `device`. Processes that have
-    /// exited are ignored.
+    /// Finds the files that the processes `pids` currently map with `MAP_SHARED` from a directory tree on
+    /// `device`. Processes that have exited are ignored.
     pub(super) fn of_processes(pids: &[i32], device: u64) -> io::Result<Self> {
         let mut mapped = Self::default();
         for task in pids {
@@ -87,7 +88,7 @@ impl MappedFiles {
         }
     }
 
-    /// Whether a file of the tree may be mapped.
+    /// Whether a file of the transferred directory tree may be memory-mapped with `MAP_SHARED`.
     pub(super) fn contains(&self, stat: &Stat, path: &[u8]) -> bool {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         self.any || self.inodes.contains(&stat.st_ino) || self.names.contains(name)

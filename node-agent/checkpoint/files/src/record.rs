@@ -19,15 +19,15 @@ use thiserror::Error;
 /// Version of the file transfer stream format.
 pub(super) const FORMAT: u32 = 2;
 
-/// Maximum size of a data block.
+/// Maximum size of a block of file data in the file transfer stream.
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
 
 /// Maximum path length (`PATH_MAX` without the trailing NUL).
 const PATH_BYTES_MAX: usize = 4095;
 const NAME_BYTES_MAX: usize = 255;
 
-/// The payload of one frame: a tag byte, then a protobuf message. A `Block` instead has an offset and raw
-/// data, so that the bulk of the stream is never copied.
+/// One record of the file transfer stream, encoded as a tag byte and a protobuf message. A `Block` instead
+/// has an offset and raw data, so that file content needn't be copied for encoding.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum TreeRecord<'a> {
     Start(Start),
@@ -53,7 +53,7 @@ const HOLE: u8 = 5;
 const END: u8 = 6;
 
 impl<'a> TreeRecord<'a> {
-    /// Encodes the record as a header and a borrowed data slice. Only a `Block` has data.
+    /// Encodes the file transfer record as a header and a borrowed data slice. Only a `Block` has data.
     pub(super) fn encode(&self) -> (Vec<u8>, &'a [u8]) {
         match self {
             Self::Start(start) => (tagged(START, start), &[]),
@@ -94,30 +94,32 @@ fn tagged(tag: u8, message: &impl Message) -> Vec<u8> {
 /// An error from decoding a file transfer record.
 #[derive(Debug, Error)]
 pub enum DecodeError {
-    #[error("unknown record type or truncated record")]
+    #[error("unknown record type or truncated record in the file transfer stream")]
     Kind,
-    #[error("invalid protobuf message in record")]
+    #[error("invalid protobuf message in a file transfer record")]
     Message(#[from] prost::DecodeError),
 }
 
-/// The first record of a round.
+/// The first record of a file transfer round (one incremental pass over a directory tree).
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Start {
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
-    /// The round number, starting at 0. The target rejects repeated or skipped rounds.
+    /// The number of the file transfer round, starting at 0. The target node rejects repeated or skipped
+    /// rounds.
     #[prost(uint32, tag = "2")]
     pub(super) round: u32,
 }
 
-/// Removes a path that was deleted or replaced on the source. A directory must already be empty.
+/// A file transfer record that removes a path that was deleted or replaced on the source node. A directory
+/// must already be empty.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Remove {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) path: Vec<u8>,
 }
 
-/// A range of a file that has become a hole.
+/// A range of a sparse file that has become a hole.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Hole {
     #[prost(uint64, tag = "1")]
@@ -126,7 +128,7 @@ pub(super) struct Hole {
     pub(super) length: u64,
 }
 
-/// The last record of a round, with the expected digest of the resulting tree.
+/// The last record of a file transfer round, with the expected digest of the resulting directory tree.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct End {
     #[prost(bytes = "vec", tag = "1")]
@@ -149,10 +151,10 @@ pub(super) enum EntryKind {
     Socket = 8,
 }
 
-/// The metadata of one path in the tree.
+/// The metadata of one path in a transferred directory tree.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Entry {
-    /// Relative to the root; empty for the root itself.
+    /// Path relative to the root of the transferred directory tree; empty for the root itself.
     #[prost(bytes = "vec", tag = "1")]
     pub(super) path: Vec<u8>,
     #[prost(enumeration = "EntryKind", tag = "2")]
@@ -194,7 +196,8 @@ pub(super) struct Attribute {
     pub(super) value: Vec<u8>,
 }
 
-/// A path that isn't allowed in a file transfer, for example because it could escape the tree.
+/// A path that isn't allowed in a file transfer, for example because it could escape the transferred
+/// directory.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("path {path:?} {reason}")]
 pub struct InvalidPath {
@@ -202,7 +205,8 @@ pub struct InvalidPath {
     pub reason: &'static str,
 }
 
-/// Validates that a relative path stays inside the tree, and splits it into parent directory and base name.
+/// Validates that a relative path stays inside the transferred directory tree, and splits it into parent
+/// directory and base name.
 pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
     let refuse = |reason| Err(InvalidPath { path: PathBuf::from(OsStr::from_bytes(path)), reason });
     if path.len() > PATH_BYTES_MAX {

@@ -24,13 +24,13 @@ const RESOLVE_IN_ROOT: ResolveFlags =
 /// `TMPFS_MAGIC` (statfs(2)).
 const TMPFS: u64 = 0x0102_1994;
 
-/// The open root directory of a tree. Path lookups can't escape it.
+/// The open root directory of a transferred directory tree. Path lookups can't escape it.
 #[derive(Debug)]
 pub(super) struct TreeRoot {
     fd: OwnedFd,
     /// The file system's device number.
     pub(super) device: u64,
-    /// Whether the tree is on a tmpfs.
+    /// Whether the directory tree is on a tmpfs.
     pub(super) tmpfs: bool,
 }
 
@@ -68,15 +68,16 @@ impl TreeRoot {
         fstat(&self.fd)
     }
 
-    /// Opens a directory in the tree. An empty path opens the root.
+    /// Opens a directory in the transferred directory tree. An empty path opens its root.
     pub(super) fn directory(&self, path: &Path) -> Result<OwnedFd, Errno> {
         let here = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         openat2(&self.fd, here, directory(), Mode::empty(), RESOLVE_BENEATH)
     }
 }
 
-/// Opens a non-recursive clone of a mount, which omits submounts such as secrets in `/run` and exposes the
-/// mount points that the target needs. Only a thread in the mount's namespace may clone it (open_tree(2)).
+/// Opens a non-recursive clone of a mount. The clone omits submounts, such as secrets in `/run`, and shows
+/// the mount points beneath them, which the migration's target node needs. Only a thread in the mount's
+/// namespace may clone it (open_tree(2)).
 fn clone_without_submounts(mount: &OwnedFd, namespace: &Path) -> Option<OwnedFd> {
     let namespace = std::fs::File::open(namespace).ok()?;
     let copy = || {

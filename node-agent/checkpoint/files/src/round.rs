@@ -1,4 +1,5 @@
-//! Sends one file transfer round from the source, entry by entry, according to the scan's plan.
+//! Sends one file transfer round (one incremental pass over a directory tree) from the source node, file by
+//! file, as planned by a prior metadata scan.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -22,18 +23,22 @@ use crate::scan::{FileStamp, ctime_of, kind_of, read_error, size, unsigned};
 use crate::tree::{NodeId, TreeModel};
 use crate::{FileReadStats, FileRoundStats, attributes};
 
-/// Sends one round, and mirrors everything it sends in `tree`.
+/// Sends one file transfer round, and mirrors everything it sends in `tree`, the in-memory model of the
+/// target node's copy.
 pub(super) struct RoundSender<'a, W> {
     pub(super) root: &'a TreeRoot,
     pub(super) tree: &'a mut TreeModel,
     pub(super) stamps: &'a mut HashMap<NodeId, FileStamp>,
     pub(super) number: u32,
-    /// Whether the tree may still change. If so, unreadable entries are deferred to the next round.
+    /// Whether the container may still change the directory tree. If so, unreadable files are deferred to the
+    /// next transfer round.
     pub(super) live: bool,
-    /// Files with a ctime at or after this time may change again without their timestamps changing.
+    /// Files with a ctime at or after this time changed so recently that they may change again without their
+    /// timestamps changing.
     pub(super) settled_before: (i64, u64),
     pub(super) mapped: &'a MappedFiles,
-    /// For each hard-linked inode, a path on the target that further links can refer to.
+    /// For each hard-linked inode, a path already sent to the target node, which further hard links can refer
+    /// to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
     pub(super) out: FrameWriter<W>,
     /// The most recently used directory, cached because consecutive entries are usually siblings.
@@ -41,11 +46,11 @@ pub(super) struct RoundSender<'a, W> {
     pub(super) buffer: Vec<u8>,
     pub(super) summary: FileRoundStats,
     pub(super) reading: &'a mut FileReadStats,
-    /// Returns false when the round has run out of time.
+    /// Returns false when the file transfer round has run out of time.
     pub(super) should_continue: &'a dyn Fn() -> bool,
 }
 
-/// A path on the source with its current metadata.
+/// A path on the file transfer's source node, with its current metadata.
 struct SourceEntry<'a> {
     path: &'a [u8],
     stat: Stat,
@@ -55,7 +60,7 @@ struct SourceEntry<'a> {
 }
 
 impl<W: Write> RoundSender<'_, W> {
-    /// Sends a record that removes `path` from the target.
+    /// Sends a record that removes `path` from the target node's copy of the directory tree.
     pub(super) fn remove(&mut self, path: Vec<u8>) -> Result<(), TreeSendError> {
         if let Some((_, Some(gone))) = self.tree.remove(&path) {
             self.stamps.remove(&gone);
@@ -63,8 +68,8 @@ impl<W: Write> RoundSender<'_, W> {
         Ok(self.out.record(&TreeRecord::Remove(Remove { path }))?)
     }
 
-    /// Sends the entry at `path`, unless the round has run out of time. The root is always sent, because all
-    /// other entries depend on it.
+    /// Sends the file or directory at `path`, unless the transfer round has run out of time. The root
+    /// directory is always sent, because everything else depends on it.
     pub(super) fn send(&mut self, path: &[u8]) -> Result<(), TreeSendError> {
         if !(self.should_continue)() && !path.is_empty() {
             self.summary.skipped += 1;
@@ -104,7 +109,7 @@ impl<W: Write> RoundSender<'_, W> {
         self.send_new(found)
     }
 
-    /// Whether another hard link to the same file was already sent in this round.
+    /// Whether another hard link to the same file was already sent in this transfer round.
     fn is_done(&self, path: &[u8]) -> bool {
         let node = self.tree.node(path).filter(|(_, node)| node.kind != EntryKind::Directory);
         let stamp = node.and_then(|(id, _)| self.stamps.get(&id));
@@ -145,7 +150,7 @@ impl<W: Write> RoundSender<'_, W> {
         Ok(SourceEntry { path, stat, file, entry })
     }
 
-    /// Sends an entry that doesn't exist on the target yet.
+    /// Sends a file or directory that doesn't exist on the target node yet.
     fn send_new(&mut self, mut found: SourceEntry<'_>) -> Result<(), TreeSendError> {
         if !self.tree.has_capacity(found.path) {
             return Err(TreeSendError::TooMany);
@@ -175,7 +180,7 @@ impl<W: Write> RoundSender<'_, W> {
         Ok(())
     }
 
-    /// Sends the changes to an entry that already exists on the target.
+    /// Sends the changes to a file or directory that already exists on the target node.
     fn send_changes(&mut self, mut found: SourceEntry<'_>, id: NodeId) -> Result<(), TreeSendError> {
         let blocks = self.tree.blocks(id).cloned().unwrap_or_default();
         found.entry.block_bytes = blocks.block_size();
@@ -185,8 +190,8 @@ impl<W: Write> RoundSender<'_, W> {
         Ok(())
     }
 
-    /// Sends an entry and its changed content, and records the target's new state. Unless `always`, the entry
-    /// record is sent only if content changed.
+    /// Sends a file's metadata and changed content, and records the new state of the target node's copy.
+    /// Unless `always`, the metadata is sent only if content changed.
     fn send_entry(
         &mut self,
         found: SourceEntry<'_>,
@@ -226,7 +231,7 @@ impl<W: Write> RoundSender<'_, W> {
         Ok(self.out.record(&TreeRecord::Entry(entry.clone()))?)
     }
 
-    /// Sends a file's changed content, preceded by its entry record unless that was already sent
+    /// Sends a file's changed content, preceded by its metadata record unless that was already sent
     /// (`announced`).
     fn content(
         &mut self,
@@ -260,7 +265,7 @@ impl<W: Write> RoundSender<'_, W> {
         ending
     }
 
-    /// In a frozen round, fails if the file changed while it was being sent.
+    /// If the container is frozen, fails if the file changed while it was being sent.
     fn check_unchanged(&self, found: &SourceEntry<'_>) -> Result<(), TreeSendError> {
         let Some(file) = found.file.as_ref().filter(|_| !self.live) else { return Ok(()) };
         let stat = fstat(file).map_err(|cause| read_error("stat", found.path, cause))?;
@@ -289,8 +294,9 @@ fn open_parent<'d>(
     }
 }
 
-/// Opens a regular file without updating its atime, and waits for any write in progress, since that write has
-/// already set the timestamps. The wait works where `lseek` takes the inode lock (ext4, tmpfs, btrfs).
+/// Opens a regular file without updating its atime, and waits for any write in progress: that write has
+/// already set the timestamps, so the rest of its data could go unnoticed. The wait works where `lseek` takes
+/// the inode lock (ext4, tmpfs, btrfs).
 fn open_file(directory: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
     let file = openat(directory, name, flags, Mode::empty())?;
@@ -301,7 +307,7 @@ fn open_file(directory: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     }
 }
 
-/// Builds an entry record from `stat`.
+/// Builds a file's metadata record for the file transfer stream from `stat`.
 fn entry_from_stat(path: &[u8], stat: &Stat) -> Entry {
     let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
     let is_device = matches!(kind, EntryKind::CharacterDevice | EntryKind::BlockDevice);

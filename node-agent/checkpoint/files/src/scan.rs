@@ -1,4 +1,5 @@
-//! Scans a tree's metadata, without reading file content, to plan what the next round must send.
+//! Scans a directory tree's metadata, without reading file content, to plan what the next file transfer round
+//! must send.
 
 use crate::record::{EntryKind, path_of, split_checked};
 use std::collections::{BTreeSet, HashMap};
@@ -24,11 +25,12 @@ pub(super) struct FileStamp {
     size: u64,
     /// Whether the file's next change is guaranteed to update its timestamps.
     pub(super) settled: bool,
-    /// The round in which the file was last sent.
+    /// The file transfer round in which the file was last sent.
     pub(super) round: u32,
     /// Bytes sent in the file's last incremental update. `None` if it has only been sent in full.
     pub(super) resent_bytes: Option<u64>,
-    /// Bytes of content that weren't compared because the comparison stopped early.
+    /// Bytes of the file that weren't compared with the target node's copy because the comparison stopped
+    /// early.
     pub(super) left_bytes: u64,
 }
 
@@ -39,7 +41,7 @@ impl FileStamp {
         Self { inode, ctime, mtime, size, settled, round, resent_bytes: None, left_bytes: 0 }
     }
 
-    /// Whether `stat` has the same inode, timestamps and size as this stamp.
+    /// Whether `stat` has the same inode, timestamps and size as the file had when it was last sent.
     pub(super) fn matches(&self, stat: &Stat) -> bool {
         let now = Self::of(stat, true, 0);
         (self.inode, self.ctime, self.mtime, self.size) == (now.inode, now.ctime, now.mtime, now.size)
@@ -60,29 +62,32 @@ pub(super) fn unsigned(nanoseconds: impl TryInto<u64>) -> u64 {
     nanoseconds.try_into().unwrap_or(0)
 }
 
-/// Which files a scan treats as changed even if their `stat` is unchanged.
+/// Which files a scan for changes treats as changed even if their `stat` is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Recheck {
-    /// No files: the container has been frozen since the last round.
+    /// Recheck no files: the container has been frozen since the last file transfer round.
     Nothing,
-    /// Files whose timestamps aren't reliable: recently changed, mapped shared, or only partly sent.
+    /// Recheck files whose timestamps may not show a change: recently changed, mapped with `MAP_SHARED`, or
+    /// only partly sent.
     Unsettled,
-    /// All regular files, as is necessary on tmpfs.
+    /// Recheck all regular files. Necessary on tmpfs, where writes through a memory mapping don't update
+    /// timestamps.
     Files,
 }
 
 /// The changes that a file transfer round must send.
 #[derive(Debug, Default)]
 pub(super) struct RoundPlan {
-    /// Paths to remove. Children sort after their directories.
+    /// Paths to remove on the target node. Children sort after their directories.
     pub(super) remove: BTreeSet<Vec<u8>>,
-    /// Paths to create or update. Directories sort before their children.
+    /// Paths to create or update on the target node. Directories sort before their children.
     pub(super) send: BTreeSet<Vec<u8>>,
-    /// For each hard-linked inode, a path on the target that further links can refer to.
+    /// For each hard-linked inode, a path already sent to the target node, which further hard links can refer
+    /// to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
-    /// Bytes of file content to read.
+    /// Bytes of file content that must be read to find the changed blocks.
     pub(super) read_bytes: u64,
-    /// Estimated bytes of changed content.
+    /// Estimated bytes of changed file content to send.
     pub(super) send_bytes: u64,
 }
 
@@ -93,12 +98,15 @@ pub(super) struct TreeScan<'a> {
     pub(super) stamps: &'a HashMap<NodeId, FileStamp>,
     pub(super) suspect: Recheck,
     pub(super) mapped: &'a MappedFiles,
-    /// Whether the tree may change during the scan. If so, entries that vanish are skipped.
+    /// Whether the container may change the directory tree during the scan. If so, files that vanish are
+    /// skipped.
     pub(super) live: bool,
-    /// Sequence number of this scan, used to mark the paths that it sees.
+    /// Sequence number of this directory scan. Each path found is marked with it, so that unmarked paths are
+    /// known to be deleted.
     pub(super) generation: u32,
     pub(super) plan: RoundPlan,
-    /// Count and total length of the paths seen, which bounds the size of both the tree and the plan.
+    /// Count and total length of the paths that the scan has found. Limiting them bounds the memory that the
+    /// file transfer uses.
     pub(super) seen: PathUsage,
 }
 
@@ -214,8 +222,8 @@ impl TreeScan<'_> {
         self.mapped.contains(stat, path)
     }
 
-    /// Adds a file to the plan's size estimates. `expected` is the number of bytes that may have changed, or
-    /// `None` for all.
+    /// Adds a file to the estimates of how much the transfer round will read and send. `expected` is the
+    /// number of bytes that may have changed, or `None` for all.
     fn add_estimate(&mut self, stat: &Stat, expected: Option<u64>) {
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let size = size(stat);
@@ -225,8 +233,8 @@ impl TreeScan<'_> {
         }
     }
 
-    /// Plans to resend the parent directories of added and removed paths, because those changes update their
-    /// mtime on the target.
+    /// Plans to resend the parent directories of added and removed paths, because applying those changes
+    /// overwrites their mtime on the target node.
     fn touch_directories(&mut self) {
         let new = self.plan.send.iter().filter(|path| self.tree.node(path).is_none());
         let named = self.plan.remove.iter().chain(new).filter(|path| !path.is_empty());

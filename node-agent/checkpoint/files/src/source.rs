@@ -37,25 +37,25 @@ use crate::{FileReadStats, FileRoundStats, PendingFileChanges};
 /// How long after a change a file's timestamps become reliable for change detection.
 const SETTLE_SECONDS: i64 = 1;
 
-/// Whether the container can still write to a tree during a round.
+/// Whether the container can still write to a directory tree while it is being sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeState {
-    /// The container is running and may write.
+    /// The container is running and may write to the files being sent.
     Live,
-    /// The container is frozen for good. If it is thawed, start a new transfer.
+    /// The container is frozen and must stay so. If it is thawed, a new file transfer must be started.
     Frozen,
 }
 
-/// Sends a directory tree in incremental rounds. Tracking the target's state takes about 300 bytes per file,
-/// plus 0.1% of the content size.
+/// Sends a directory tree to another node in rounds, each with the changes since the last. Tracking the
+/// target node's copy takes about 300 bytes of memory per file, plus 0.1% of the content size.
 #[derive(Debug)]
 pub struct TreeSender {
     root: TreeRoot,
     tree: TreeModel,
     stamps: HashMap<NodeId, FileStamp>,
-    /// Number of scans so far.
+    /// Number of scans of the directory tree so far.
     scans: u32,
-    /// Number of completed rounds.
+    /// Number of completed file transfer rounds.
     rounds: u32,
     state: TreeState,
     reading: FileReadStats,
@@ -90,8 +90,8 @@ impl TreeSender {
         }
     }
 
-    /// Sends one round to `out`. `tasks` are the host PIDs of the processes that may have mapped files of the
-    /// tree.
+    /// Sends one file transfer round (the changes since the last one) to `out`. `pids` are the host PIDs of
+    /// the processes that may have memory-mapped files of the directory tree.
     ///
     /// # Errors
     /// Fails if the tree can't be read or transferred, if writing to `out` fails, or if the tree changes
@@ -105,8 +105,9 @@ impl TreeSender {
         self.round(out, state, pids, &|| true)
     }
 
-    /// Sends a live round like [`TreeSender::send`], but stops once `should_continue` returns false, possibly in the
-    /// middle of a large file. The remainder is deferred to the next round.
+    /// Sends one file transfer round of a running container like [`TreeSender::send`], but stops once
+    /// `should_continue` returns false, possibly in the middle of a large file. The remainder is deferred to
+    /// the next round.
     pub fn send_while(
         &mut self,
         out: impl Write,
@@ -163,19 +164,19 @@ impl TreeSender {
         Ok(FileRoundStats { stream_bytes, ..summary })
     }
 
-    /// Computes content checksums of the whole tree, which must not be modified meanwhile. `prefix` is
-    /// prepended to each path.
+    /// Computes content checksums of the whole directory tree, which must not be modified meanwhile. `prefix`
+    /// is prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix)
     }
 
-    /// Returns the read statistics accumulated over all rounds.
+    /// Returns the bytes read and time spent to detect file changes, summed over all transfer rounds.
     #[must_use]
     pub fn read_stats(&self) -> FileReadStats {
         self.reading
     }
 
-    /// Estimates what a round would send now, from metadata only.
+    /// Estimates what a file transfer round would send now, from file metadata only.
     pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
         let plan = self.scan(TreeState::Live, &MappedFiles::default())?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;

@@ -20,7 +20,7 @@ use crate::record::{FORMAT, Start, TreeRecord, path_of};
 use crate::root::{TreeRoot, names};
 use crate::tree::TreeModel;
 
-/// Receives a directory tree into a local directory, round by round.
+/// Receives a directory tree from another node into a local directory, in incremental rounds.
 #[derive(Debug)]
 pub struct TreeReceiver {
     root: TreeRoot,
@@ -32,8 +32,8 @@ pub struct TreeReceiver {
 }
 
 impl TreeReceiver {
-    /// Prepares to receive a tree into `path`, which must be an empty directory. The directory gets the
-    /// owner, mode and extended attributes of the source's root.
+    /// Prepares to receive a directory tree into `path`, which must be an empty directory. It gets the owner,
+    /// mode and extended attributes of the sent tree's root directory.
     pub fn open(path: &Path) -> Result<Self, TreeApplyError> {
         let failed = |what| move |cause| TreeApplyError::Io { what, path: path.to_owned(), cause };
         let root = TreeRoot::open(path).map_err(failed("open"))?;
@@ -56,19 +56,20 @@ impl TreeReceiver {
         Self { max_bytes, ..self }
     }
 
-    /// Rejects entries that violate the given policy. Required for every tree that comes from outside this
-    /// node.
+    /// Rejects received files whose type, owner or extended attributes violate the given policy. Required for
+    /// every directory tree that comes from outside this node.
     #[must_use]
     pub fn with_policy(self, allowed: TreePolicy) -> Self {
         Self { policy: Some(allowed), ..self }
     }
 
-    /// Computes content checksums of the whole tree. `prefix` is prepended to each path.
+    /// Computes content checksums of the whole received directory tree. `prefix` is prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix)
     }
 
-    /// Reads one round from `source` and applies it to the directory.
+    /// Reads one file transfer round (the changes since the last one) from `source` and applies it to the
+    /// directory.
     ///
     /// # Errors
     /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree differs from
@@ -122,8 +123,9 @@ impl TreeReceiver {
     }
 }
 
-/// Flushes a received tree to disk with `syncfs`, so that it survives a power failure. This writes out all
-/// dirty data of the whole file system, so also call it between rounds to keep the final call short.
+/// Flushes a received directory tree to disk with `syncfs`, so that it survives a power failure. This writes
+/// out all dirty data of the whole file system, so also call it between transfer rounds to keep the final
+/// call short.
 pub fn sync(tree: &Path) -> io::Result<()> {
     Ok(syncfs(File::open(tree)?)?)
 }

@@ -1,5 +1,5 @@
-//! An in-memory model of the target's directory tree: its paths, the nodes (inodes) they refer to, and a
-//! digest of both.
+//! An in-memory model of a transferred directory tree as it is on the target node: its paths, the inodes
+//! (`Node`s) they refer to, and a digest of both.
 //!
 //! The source keeps its own copy of the model to know what to send. Both sides update theirs identically,
 //! record by record, and compare digests at the end of each round. The digest is a sum over paths and nodes,
@@ -13,13 +13,14 @@ use ring::digest::{Context, SHA256};
 use crate::blocks::BlockChecksums;
 use crate::record::{Entry, EntryKind};
 
-/// Maximum number of paths in a tree. Each takes about 300 bytes of memory.
+/// Maximum number of paths in a transferred directory tree. Each takes about 300 bytes of memory.
 pub(super) const NAMES_MAX: usize = 8 << 20;
 
-/// Maximum total length of all paths in a tree. During a scan, the source holds several copies of some paths.
+/// Maximum total length of all paths in a transferred directory tree. During a scan, the sender holds several
+/// copies of some paths in memory.
 pub(super) const PATHS_BYTES_MAX: usize = 256 << 20;
 
-/// The number and total length of a tree's paths, for enforcing limits.
+/// The number and total length of a directory tree's paths, for enforcing limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PathUsage {
     names: usize,
@@ -27,7 +28,8 @@ pub(super) struct PathUsage {
 }
 
 impl PathUsage {
-    /// Whether `path` can be added without exceeding the limits.
+    /// Whether `path` can be added without exceeding the limits on a directory tree's path count and total
+    /// path length.
     pub(super) fn has_capacity(self, path: &[u8]) -> bool {
         self.names < NAMES_MAX && self.path_bytes + path.len() <= PATHS_BYTES_MAX
     }
@@ -43,8 +45,8 @@ impl PathUsage {
     }
 }
 
-/// Identifies a file or directory independently of its paths. Assigned sequentially from 0, so source and
-/// target agree.
+/// Identifies a transferred file or directory independently of its paths, like an inode number. Assigned
+/// sequentially from 0, so sender and receiver agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct NodeId(u64);
 
@@ -52,21 +54,21 @@ pub(super) struct NodeId(u64);
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) kind: EntryKind,
-    /// Digest of the properties that can't change in place: a symlink's target and a device number.
+    /// Digest of the file properties that can't change in place: a symlink's target and a device number.
     immutable_digest: u128,
     link_count: u32,
-    /// Digest of the node's metadata, excluding its paths.
+    /// Digest of the inode's metadata, excluding its paths.
     metadata_digest: u128,
     pub(super) blocks: BlockChecksums,
-    /// Disk usage of the content. Used only on the target.
+    /// Disk usage of the file's content. Tracked only by the receiver.
     stored_bytes: u64,
 }
 
-/// A path's link to a node.
+/// A path's reference to an inode in the in-memory model of a directory tree.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// Sequence number of the last scan that saw this path. Used only on the source.
+    /// Sequence number of the last directory scan that saw this path. Used only by the sender.
     pub(super) seen: u32,
 }
 
@@ -103,19 +105,20 @@ impl TreeModel {
         Some((id, self.nodes.get(&id)?))
     }
 
-    /// Records that the scan with sequence number `when` saw `path`.
+    /// Records that the directory scan with sequence number `generation` saw `path`.
     pub(super) fn mark_seen(&mut self, path: &[u8], generation: u32) {
         if let Some(name) = self.names.get_mut(path) {
             name.seen = generation;
         }
     }
 
-    /// Returns the paths that the scan with sequence number `when` didn't see.
+    /// Returns the known paths that the directory scan with sequence number `generation` didn't see.
     pub(super) fn unseen(&self, generation: u32) -> impl Iterator<Item = &Vec<u8>> {
         self.names.iter().filter(move |(_, name)| name.seen != generation).map(|(path, _)| path)
     }
 
-    /// Creates or updates the node for `entry`. `blocks` are the checksums of its resulting content.
+    /// Creates or updates the modeled inode for the file `entry`. `blocks` are the checksums of its resulting
+    /// content.
     pub(super) fn put(&mut self, entry: &Entry, blocks: BlockChecksums) -> NodeId {
         let id = match self.names.get(&entry.path) {
             Some(name) => name.node,
@@ -148,7 +151,7 @@ impl TreeModel {
         id
     }
 
-    /// Adds a path (hard link) to a node.
+    /// Adds a path (hard link) to a modeled inode.
     pub(super) fn add_link(&mut self, path: &[u8], id: NodeId) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.link_count += 1;
@@ -158,8 +161,8 @@ impl TreeModel {
         }
     }
 
-    /// Removes a path and returns its node's type. If that was the last link, also removes the node and
-    /// returns its ID.
+    /// Removes a path from the directory tree model and returns its file type. If that was the last hard
+    /// link, also removes the inode and returns its ID.
     pub(super) fn remove(&mut self, path: &[u8]) -> Option<(EntryKind, Option<NodeId>)> {
         let id = self.names.remove(path)?.node;
         self.load.remove(path);
@@ -181,12 +184,13 @@ impl TreeModel {
         self.nodes.get(&id).map(|node| &node.blocks)
     }
 
-    /// Whether the node already has the metadata in `entry`.
+    /// Whether the modeled inode already has the metadata in `entry`.
     pub(super) fn has_metadata(&self, id: NodeId, entry: &Entry) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.metadata_digest == entry_metadata_digest(entry))
     }
 
-    /// Takes a file's block checksums out of the model, to be updated and returned with [`TreeModel::put`].
+    /// Takes a file's block checksums out of the directory tree model, to be updated and put back with
+    /// [`TreeModel::put`].
     pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<BlockChecksums> {
         let id = self.names.get(path)?.node;
         let node = self.nodes.get_mut(&id)?;
@@ -196,14 +200,15 @@ impl TreeModel {
         Some(blocks)
     }
 
-    /// The digest of the whole tree.
+    /// The digest of the whole directory tree, which sender and receiver compare after each transfer round.
     pub(super) fn digest(&self) -> Vec<u8> {
         [self.sum.to_le_bytes(), u128::from(self.next_id).to_le_bytes()].concat()
     }
 }
 
 impl Node {
-    /// Whether `entry` can be applied to this node in place. Otherwise the node must be recreated.
+    /// Whether the metadata in `entry` can be applied to this inode in place. Otherwise the file must be
+    /// recreated.
     pub(super) fn is_compatible(&self, entry: &Entry) -> bool {
         self.kind == entry.kind() && self.immutable_digest == entry_immutable_digest(entry)
     }

@@ -37,7 +37,7 @@ pub use entry::LockEntry;
 pub use entry::{FileLock, LockAccess, LockKind};
 use take::acquire;
 
-/// A lock that a process holds through one of its descriptors.
+/// A file lock that a process holds through one of its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldLock {
     /// PID of the lock holder in the container's PID namespace.
@@ -47,8 +47,8 @@ pub struct HeldLock {
     pub lock: FileLock,
 }
 
-/// Maximum number of file locks recorded in a dump. Every duplicate of a descriptor lists all its locks
-/// again, at no cost to the container.
+/// Maximum number of file locks recorded in a dump. Each duplicate of a descriptor lists all its locks again,
+/// so a container could otherwise inflate the list cheaply.
 const LOCKS_MAX: usize = 1 << 18;
 
 /// An error recording or restoring a container's file locks.
@@ -93,7 +93,8 @@ impl LockScan {
         Self(thread::Builder::new().name("locks".to_owned()).spawn(move || held_locks(&freezer)))
     }
 
-    /// Waits for the scan to finish and returns every lock that the container's processes hold.
+    /// Waits for the background scan to finish and returns every file lock that the container's processes
+    /// hold.
     pub fn finish(self) -> Result<Vec<HeldLock>, LockError> {
         let scan = self.0.map_err(LockError::Thread)?;
         scan.join().unwrap_or_else(|panic| resume_unwind(panic))
@@ -115,8 +116,8 @@ fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     Ok(found)
 }
 
-/// Makes the processes of a restored container, which must not have run yet, reacquire any locks in `held_locks`
-/// that they lack.
+/// Makes the processes of a restored container, which must not have run yet, reacquire any file locks in
+/// `held` that they lack.
 ///
 /// # Errors
 /// Fails if a lock cannot be reacquired. The container must then not be resumed.

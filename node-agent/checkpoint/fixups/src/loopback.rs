@@ -54,7 +54,7 @@ pub fn block(namespace: OwnedFd) -> io::Result<()> {
     NftSocket::of(namespace)?.apply(&create(RESTORE_TABLE, 0))
 }
 
-/// Removes the loopback block installed by [`block`]. Idempotent.
+/// Removes the nftables table with which [`block`] drops loopback TCP traffic. Idempotent.
 ///
 /// # Errors
 /// Fails if the namespace cannot be entered or the kernel lacks nftables.
@@ -87,7 +87,7 @@ impl LoopbackBlock {
         })
     }
 
-    /// Lifts the loopback block but keeps the netlink socket open, because closing it would delay other
+    /// Unblocks loopback TCP traffic but keeps the netlink socket open, because closing it would delay other
     /// nftables updates.
     pub fn unblock(&mut self) {
         // If the deletion fails, the kernel removes the table when the socket is closed.

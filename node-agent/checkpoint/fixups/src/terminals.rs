@@ -49,7 +49,7 @@ pub struct Terminal {
     number: u32,
     /// Window size: rows, columns, and width and height in pixels.
     size: [u16; 4],
-    /// PIDs of the processes in which CRIU may open the terminal's master.
+    /// PIDs of the processes in which CRIU may open the pseudoterminal's master during a restore.
     openers: BTreeSet<i32>,
     session: Option<TerminalSession>,
 }
@@ -58,7 +58,7 @@ pub struct Terminal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct TerminalSession {
     leader: i32,
-    /// The foreground process group. `None` if that job has exited and its ID is unknown.
+    /// The terminal's foreground process group. `None` if that group has exited and its ID is unknown.
     foreground: Option<i32>,
     /// The processes that have this controlling terminal. Others in the session have released it or were
     /// forked before it was acquired.
@@ -94,8 +94,8 @@ pub struct TerminalRestorer {
     tracer: Option<TracerThread>,
 }
 
-/// Returns the terminals of a container that CRIU has just dumped, and adds the missing terminal information
-/// to the images.
+/// Returns the terminals of a container that CRIU has just dumped, and adds the terminal information that
+/// CRIU omits to its image files.
 pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
     if !images::have_terminals(images) {
         return Ok(Vec::new());
@@ -115,7 +115,8 @@ impl TerminalRestorer {
         Self { terminals, tracer: None }
     }
 
-    /// Runs the terminal restore step for a CRIU event. All tracing has ended after `post-restore`.
+    /// Runs the step of restoring controlling terminals that belongs to a CRIU hook. After `post-restore`, no
+    /// process is ptraced any more.
     pub fn handle_event(
         &mut self,
         event: &CriuEvent,

@@ -19,9 +19,10 @@ use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use checkpoint_process::sys::ptrace::{interrupt, seize};
 use checkpoint_process::traced::wait_untraced;
 
-/// Timeout for vfork children to call execve(2). After it expires, the container is left frozen as it is.
+/// How long to wait for vfork children to call execve(2) before a dump. After that, the container stays
+/// frozen even with a vfork(2) in progress.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long the container is thawed between checks for vfork parents.
+/// How long the container is thawed at a time, so that pending vfork(2) calls can finish before a dump.
 const THAW_DURATION: Duration = Duration::from_millis(2);
 
 /// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen container

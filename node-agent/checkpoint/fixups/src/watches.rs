@@ -16,14 +16,14 @@ use rustix::fs::{
 
 use checkpoint_process::freezer::Freezer;
 
-/// Maximum total size of the directory paths queued for searching. Bounds memory use, because a container can
-/// have any number of directories.
+/// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds memory
+/// use, because a container can have any number of directories.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// A file's device and inode numbers, in the kernel's `fdinfo` encoding.
 type Inode = (u64, u64);
 
-/// Returns the in-container paths of all files that the container's processes watch.
+/// Returns the in-container paths of all files that the container's processes watch with inotify.
 pub fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
     let pids = freezer.pids().unwrap_or_default();
     let watched = distinct(pids.into_iter().flat_map(watched_by));
@@ -34,7 +34,7 @@ pub fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
     directory(CWD, &root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
 }
 
-/// Returns the devices, in stat(2) encoding, on which the given processes watch files.
+/// Returns the devices, in stat(2) encoding, on which the given processes watch files with inotify.
 ///
 /// Do not freeze or thaw these filesystems during a dump: the kernel then omits the file handles from the
 /// watches in `fdinfo` (`show_mark_fhandle` cannot take the superblock lock), and CRIU fails to parse them.
@@ -45,7 +45,7 @@ pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
     devices.map(|device| makedev(device >> 20, device & 0xf_ffff)).collect()
 }
 
-/// Returns the files that one process watches.
+/// Returns the files that one process watches with inotify.
 fn watched_by(pid: i32) -> BTreeSet<Inode> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let fds = fs::read_dir(base.join("fd")).into_iter().flatten().flatten();
@@ -78,7 +78,8 @@ fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::R
     openat2(at, path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
-/// Searches the root filesystem breadth-first until all wanted files are found.
+/// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes, until all are
+/// found.
 fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
     let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let mut found = Vec::new();

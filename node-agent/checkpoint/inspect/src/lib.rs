@@ -1,4 +1,5 @@
-//! Checks before and after a migration: preflight, image validation and verification.
+//! Checks around a migration: preflight checks of the running container, validation of the CRIU images, and
+//! verification of the restored processes.
 
 pub mod manifest;
 pub mod preflight;

@@ -10,17 +10,21 @@ use thiserror::Error;
 use checkpoint_fixups::locks::HeldLock;
 use checkpoint_fixups::terminals::Terminal;
 
-/// Name of the checksum file in the CRIU image directory. CRIU ignores the file. The target reads at most
-/// [`bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5 TiB of memory.
+/// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory. CRIU
+/// ignores the file. The target node reads at most [`bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
+/// TiB of memory.
 pub(crate) const CONTENTS_FILE: &str = "dray-contents.json";
 
-/// Name of the snapshot file in the CRIU image directory. CRIU ignores the file.
+/// Name of the file in the CRIU image directory that records the dumped processes' state, for verifying the
+/// restore. CRIU ignores the file.
 pub(crate) const SNAPSHOT_FILE: &str = "dray-snapshot.json";
 
-/// File name of the dump manifest in the image directory. CRIU ignores the file.
+/// File name of the dump manifest (Dray's metadata for a restore) in the CRIU image directory. CRIU ignores
+/// the file.
 const MANIFEST_FILE: &str = "dray.json";
 
-/// The dump manifest format version that this build writes and reads.
+/// The format version of the dump manifest (`dray.json`, stored with CRIU's images) that this build writes
+/// and reads.
 const FORMAT_VERSION: u32 = 1;
 
 /// Inode numbers of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
@@ -42,7 +46,7 @@ pub struct DumpManifest {
     pub terminals: Vec<Terminal>,
 }
 
-/// An error writing, reading or applying a dump manifest.
+/// An error writing, reading or applying a dump manifest, Dray's metadata file among CRIU's images.
 #[derive(Debug, Error)]
 pub enum DumpManifestError {
     #[error("failed to write {path}")]
@@ -63,7 +67,7 @@ pub enum DumpManifestError {
         #[source]
         cause: serde_json::Error,
     },
-    /// The manifest was written by a Dray version that uses a different format.
+    /// The dump manifest was written by a Dray version that uses a different format.
     #[error("dump manifest {path} has unsupported format version {found} (expected {FORMAT_VERSION})")]
     Format { path: PathBuf, found: u32 },
     #[error("the checkpoint requires a mount at {path}, which the restored container does not have")]
@@ -85,7 +89,7 @@ impl DumpManifest {
         }
     }
 
-    /// Writes the manifest to the image directory.
+    /// Writes the dump manifest (`dray.json`) to the CRIU image directory.
     pub fn write(&self, images: &Path) -> Result<(), DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
         let failed = |cause: io::Error| DumpManifestError::Write { path: path.clone(), cause };
@@ -93,8 +97,8 @@ impl DumpManifest {
         fs::write(&path, text).map_err(failed)
     }
 
-    /// Reads the manifest from an image directory. Fails if it is missing, malformed or has an unsupported
-    /// format version.
+    /// Reads the dump manifest (`dray.json`) from a CRIU image directory. Fails if it is missing, malformed
+    /// or has an unsupported format version.
     pub fn read(images: &Path) -> Result<Self, DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
         let text = fs::read(&path).map_err(|cause| DumpManifestError::Read { path: path.clone(), cause })?;
@@ -120,7 +124,8 @@ impl DumpManifest {
 }
 
 /// Returns the pipes that are currently the stdin, stdout and stderr of process `pid`. The application may
-/// have closed or replaced them, so the shim, which created the pipes, is the more reliable source.
+/// have closed or replaced them, so the container's shim (its parent process), which created the pipes, is
+/// the more reliable source.
 pub fn stdio_pipes(pid: i32) -> io::Result<StdioPipes> {
     let mut pipes = StdioPipes::default();
     for (fd, pipe) in pipes.iter_mut().enumerate() {

@@ -39,9 +39,9 @@ pub use multi_container::{find_shared_open_file, have_unix_connection};
 pub use report::{Blocker, Name, PreflightReport, ProcessCondition, TargetResource, UnsupportedObject};
 pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 
-/// Number of consecutive scans that must find a blocker before it is reported.
+/// Number of consecutive scans of a container that must find a migration blocker before it is reported.
 const SCAN_COUNT: u32 = 4;
-/// Delay between consecutive scans.
+/// Delay between consecutive scans of a container for migration blockers.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error that prevented a container from being inspected.
@@ -59,8 +59,8 @@ pub enum PreflightError {
     },
 }
 
-/// Runs the full preflight checks on a container. `mounts` are the mount points that a restore will provide,
-/// as paths inside the container.
+/// Runs the full migration preflight checks on a container. `mounts` are the mount points that a restore will
+/// provide, as paths inside the container.
 ///
 /// Transient blockers, such as a connection whose peer isn't visible yet or a process that is about to exit,
 /// aren't reported. Filtering them out takes up to 100 ms.
@@ -78,8 +78,9 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Prefl
     })
 }
 
-/// Runs a single quick scan of a container that is about to be frozen, skipping memory usage, file locks held
-/// by outside processes and pending connections. The blockers found may be transient: see [`confirm_blockers`].
+/// Runs a single quick scan for migration blockers in a container that is about to be frozen, skipping memory
+/// usage, file locks held by outside processes and pending connections. The blockers found may be transient:
+/// see [`confirm_blockers`].
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
@@ -96,7 +97,7 @@ fn check_exited_main_thread(freezer: &Freezer) -> Result<Option<PreflightReport>
     Ok(found.map(|blocker| PreflightReport { blockers: vec![blocker], ..PreflightReport::default() }))
 }
 
-/// Repeats [`quick_inspect`] and reports only the blockers that persist.
+/// Repeats [`quick_inspect`] and reports only the migration blockers that persist.
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
@@ -108,7 +109,7 @@ pub fn confirm_blockers(
     scan_repeatedly(|| quick_inspect(init, freezer, mounts))
 }
 
-/// Scans repeatedly and reports only the blockers that every scan found.
+/// Scans a container repeatedly and reports only the migration blockers that every scan found.
 fn scan_repeatedly(
     scan: impl Fn() -> Result<PreflightReport, PreflightError>,
 ) -> Result<PreflightReport, PreflightError> {
@@ -180,7 +181,8 @@ fn gather(init: i32, freezer: &Freezer) -> Result<ContainerFacts, PreflightError
     })
 }
 
-/// Adds the expensive facts that [`quick_inspect`] skips.
+/// Collects the expensive information about a container that [`quick_inspect`] skips: file locks, memory
+/// usage and pending connections.
 fn add_slow_facts(facts: &mut ContainerFacts, freezer: &Freezer) -> io::Result<()> {
     let init = facts.init.pid;
     facts.locks = facts::locks()?;

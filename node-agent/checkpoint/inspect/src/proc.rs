@@ -10,8 +10,8 @@ use std::os::fd::OwnedFd;
 /// Read buffer size for files in `/proc`.
 const READ_BYTES: usize = 4096;
 
-/// An open directory under `/proc`. Resolving its path again for each file would take longer than reading the
-/// file.
+/// An open directory under `/proc`. It is kept open because resolving its path again for each file in it
+/// would take longer than reading the file.
 pub(crate) struct ProcDir {
     dir: OwnedFd,
     path: String,
@@ -59,8 +59,9 @@ impl ProcDir {
         Ok(if is_deleted { Self::DELETED.to_owned() } else { target.escape_ascii().to_string() })
     }
 
-    /// Like [`ProcDir::link`], but describes a file with several hard links by its size. CRIU maps all hard
-    /// links of a file, such as the busybox applets, under one name.
+    /// Like [`ProcDir::link`], but describes a memory-mapped file with several hard links by its size instead
+    /// of its path. The path may change in a restore, because CRIU maps all hard links of a file, such as the
+    /// busybox applets, under one name.
     pub(crate) fn mapped(&self, name: &str) -> io::Result<String> {
         let (path, stat) = (self.link(name)?, self.stat(name)?);
         let has_others = stat.st_nlink > 1 && path != Self::DELETED;

@@ -1,4 +1,4 @@
-//! What to dump or restore, and the limits that a restored container must keep.
+//! The parameters of a CRIU dump or restore, and the privilege limits that a restored container must keep.
 
 use crate::manifest::StdioPipes;
 use checkpoint_criu::SharedNamespaces;
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// Maximum size of a deleted but still open file (a ghost file) that CRIU stores in the images.
+/// Maximum size of a deleted but still open file (a ghost file) that CRIU stores in its image files.
 pub const GHOST_FILE_BYTES_MAX: u32 = 256 << 20;
 
-/// Which container to dump, and where to put the images.
+/// Which container to dump, and where to put the CRIU images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpSpec {
     /// Host PID of the container's init process.
@@ -23,14 +23,15 @@ pub struct DumpSpec {
     pub logs: PathBuf,
     /// The mount points that the restore will provide, as paths inside the container.
     pub mounts: Vec<PathBuf>,
-    /// Inode numbers of the stdio pipes that the shim holds.
+    /// Inode numbers of the container's stdio pipes, which its shim (parent process) holds.
     pub stdio: StdioPipes,
     /// How much CRIU logs.
     pub log_level: CriuLogLevel,
     /// The namespaces that the container shares with its task's main container. `None` for the main container
     /// itself.
     pub shares: Option<SharedNamespaces>,
-    /// Whether to store checksums of all memory with the images, for the restore to verify.
+    /// Whether to store checksums of all the container's memory with the CRIU images, for the restore to
+    /// verify.
     pub checksums: bool,
 }
 
@@ -54,10 +55,10 @@ impl CriuLogLevel {
     }
 }
 
-/// The images to restore and the environment of the restored container.
+/// The CRIU images to restore and the environment of the restored container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreSpec {
-    /// The directory of the images.
+    /// The directory that contains the CRIU images.
     pub images: PathBuf,
     /// The directory for CRIU's log.
     pub logs: PathBuf,
@@ -68,8 +69,8 @@ pub struct RestoreSpec {
     pub mounts: Vec<MountSource>,
     /// The container's cgroup directories, one per hierarchy.
     pub cgroups: Vec<PathBuf>,
-    /// The privileges that the container may have; images that request more are rejected. `None` skips image
-    /// validation, which is safe only for images that never left this machine.
+    /// The privileges that the container may have; CRIU images that request more are rejected. `None` skips
+    /// this validation, which is safe only for images that never left this machine.
     pub security_context: Option<RestoreSecurityContext>,
     /// How much CRIU logs.
     pub log_level: CriuLogLevel,
@@ -105,13 +106,15 @@ pub enum TcpRestoreMode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VerifyMode {
-    /// The container must match the source's snapshot and be confined to its sandbox.
+    /// The restored container must match the process state recorded on the source node, and be confined to
+    /// its sandbox.
     #[default]
     Everything,
-    /// The container must be confined to its sandbox. State that CRIU loses is reapplied, but nothing is
-    /// compared.
+    /// Only checks that the restored container is confined to its sandbox. Process state that CRIU loses is
+    /// reapplied, but nothing is compared with the state before the dump.
     Security,
-    /// For tests: everything is compared, but state that CRIU loses isn't reapplied.
+    /// For tests: the restored processes are fully compared with the dumped ones, but state that CRIU loses
+    /// isn't reapplied first.
     WithoutCarrying,
 }
 
@@ -135,7 +138,8 @@ pub struct RestoreSecurityContext {
     pub kernel_mounts: BTreeMap<PathBuf, KernelMount>,
     /// The paths in `kernel_mounts` that must be read-only.
     pub read_only_paths: BTreeSet<PathBuf>,
-    /// Mount points in the [`RestoreSpec`] that mask a path and therefore must not be omitted.
+    /// Mount points in the [`RestoreSpec`] that hide a path from the container, so the CRIU images must not
+    /// omit them.
     pub masked_paths: BTreeSet<PathBuf>,
 }
 

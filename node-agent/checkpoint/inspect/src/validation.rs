@@ -50,10 +50,10 @@ pub enum AddedRestriction {
 /// The reason CRIU images failed validation and must not be restored.
 #[derive(Debug, Error)]
 pub enum ImageValidationError {
-    /// The images request something that this node does not allow, as described by the message.
+    /// The CRIU images request something that this node does not allow, as described by the message.
     #[error("{0}")]
     Forbidden(String),
-    #[error("image is not in CRIU 4 format")]
+    #[error("a checkpoint image file is not in CRIU 4 format")]
     Malformed(#[from] wire::MalformedMessage),
     #[error("failed to access {path:?}")]
     Io {
@@ -95,8 +95,8 @@ pub fn validate_images(
     images.finish()
 }
 
-/// Validates the descriptor and range of a file lock. Locks come from the untrusted dump manifest, and the
-/// shim does arithmetic on them.
+/// Validates the descriptor and byte range of a file lock to restore. Locks come from the checkpoint's
+/// untrusted manifest, and the container's shim does arithmetic on them.
 fn check_lock(&HeldLock { process, fd, lock }: &HeldLock) -> Result<(), ImageValidationError> {
     let last = lock.last.unwrap_or(lock.start);
     let is_possible = fd >= 0 && lock.start <= last && i64::try_from(last).is_ok();

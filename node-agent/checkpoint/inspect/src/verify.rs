@@ -9,9 +9,9 @@
 //!
 //! Both inspections query the kernel, never CRIU or its images. [`Row`] lists what is compared.
 //!
-//! A snapshot is untrusted input from another node. State is therefore reapplied only inside the container
-//! and without host privileges, and the restored container is checked against this node's own security
-//! context regardless of the snapshot.
+//! The snapshot (the recorded state of the frozen processes) is untrusted input from another node. State is
+//! therefore reapplied only inside the container and without host privileges, and the restored container is
+//! checked against this node's own security context regardless of the snapshot.
 
 mod confinement;
 mod container;
@@ -47,7 +47,8 @@ use inspect::Inspection;
 use snapshot::{Difference, Snapshot};
 pub use table::{Row, markdown};
 
-/// Maximum number of differences that an error message describes in detail.
+/// Maximum number of differences between the original and the restored container that an error message
+/// describes in detail.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
 /// The reason why a restored container couldn't be verified.
@@ -72,11 +73,12 @@ pub enum VerifyError {
     Contents(#[from] checkpoint_process::checksums::ContentsDiffer),
 }
 
-/// The first phase of the source's inspection, which runs in the background while CRIU seizes the frozen
-/// container.
+/// The first phase of recording a container's state on the source node, for comparison after the restore. It
+/// runs in the background while CRIU seizes the frozen container.
 pub struct EarlyInspection(BackgroundJob<(Container, Inspection)>);
 
-/// The second phase of the source's inspection, which runs in the background while CRIU dumps the container.
+/// The second phase of recording a container's state on the source node, for comparison after the restore. It
+/// runs in the background while CRIU dumps the container.
 pub struct PendingSnapshot(BackgroundJob<CapturedSnapshot>);
 
 struct CapturedSnapshot {
@@ -85,8 +87,9 @@ struct CapturedSnapshot {
 }
 
 impl EarlyInspection {
-    /// Starts inspecting the memory mappings. A frozen thread may still complete the system call it is
-    /// blocked in, but no such call changes mappings.
+    /// Starts recording the frozen container's memory mappings. This is safe before CRIU has stopped the
+    /// threads: a frozen thread may still complete the system call it is blocked in, but no such call changes
+    /// mappings.
     pub fn start(init: i32, freezer: Freezer) -> Self {
         Self(BackgroundJob::spawn(move || {
             let container = Container::find(init, &freezer, Side::Source)?;
@@ -94,8 +97,8 @@ impl EarlyInspection {
         }))
     }
 
-    /// Records the state that CRIU's dump will disturb, then inspects the rest in the background. CRIU must
-    /// have stopped all threads.
+    /// Records the process state that CRIU's dump will disturb, then records the rest of the container's
+    /// state in the background. CRIU must have stopped all threads.
     pub fn finish(self, spec: &DumpSpec) -> Result<PendingSnapshot, VerifyError> {
         // An exiting process isn't frozen and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
@@ -118,7 +121,8 @@ impl EarlyInspection {
 }
 
 impl PendingSnapshot {
-    /// Waits for the inspection to finish and writes the snapshot next to the CRIU images.
+    /// Waits until the container's state has been recorded, and writes this verification snapshot next to the
+    /// CRIU images.
     pub fn finish(self, images: &Path) -> Result<(), VerifyError> {
         let noted = self.0.join().map_err(VerifyError::Inspect)?;
         socket_files::undelete(images, &noted.linked_sockets).map_err(VerifyError::Snapshot)?;
@@ -126,14 +130,16 @@ impl PendingSnapshot {
     }
 }
 
-/// The target's side of verification: the source's snapshot and the restored container to check against it.
+/// Verifies a restore on the target node: holds the process state recorded on the source node, and the
+/// restored container to check against it.
 pub struct RestoreVerifier {
     expected: Snapshot,
     container: Container,
     early: Option<BackgroundJob<Inspection>>,
 }
 
-/// Reads the source's snapshot on a background thread while CRIU restores.
+/// Reads the verification snapshot (the process state recorded on the source node) on a background thread
+/// while CRIU restores.
 pub struct SnapshotLoader(BackgroundJob<Snapshot>);
 
 impl SnapshotLoader {
@@ -142,8 +148,8 @@ impl SnapshotLoader {
         Self(BackgroundJob::spawn(move || Snapshot::read(&file).map(reapply::clamp_limits)))
     }
 
-    /// Waits for the snapshot and reapplies the state that only the restored processes themselves can set.
-    /// Call this in CRIU's `post-restore` hook.
+    /// Waits for the process state recorded on the source node to load, and reapplies the parts that only the
+    /// restored processes themselves can set. Call this in CRIU's `post-restore` hook.
     pub fn finish(
         self,
         init: i32,
@@ -178,8 +184,9 @@ impl RestoreVerifier {
         verify != VerifyMode::Security
     }
 
-    /// Checks the sandbox, reapplies lost state and compares the container with the snapshot. CRIU must have
-    /// finished, and the container must be frozen.
+    /// Checks the restored container's sandbox, reapplies the state that CRIU loses, and compares the
+    /// container with the state recorded on the source node. CRIU must have finished, and the container must
+    /// be frozen.
     pub fn verify(
         &mut self,
         spec: &RestoreSpec,
@@ -233,7 +240,8 @@ impl RestoreVerifier {
     }
 }
 
-/// Describes the first few differences in detail and lists only the categories of the rest.
+/// Describes the first few differences between the original and the restored container in detail, and lists
+/// only the categories of the rest.
 fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &reapply::ReapplyErrors) -> String {
     let (first, others) = differences.split_at(differences.len().min(NAMED_DIFFERENCES_MAX));
     let describe = |difference: &Difference<'_>| match failures.get(&(difference.row, difference.subject)) {
@@ -246,7 +254,7 @@ fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &reapply::R
     first.iter().map(describe).chain(more).collect::<Vec<_>>().join("; ")
 }
 
-/// Performs the slow once-per-process initialization ahead of time.
+/// Performs the slow once-per-process setup for listing memory mappings ahead of time.
 pub fn prepare() {
     checkpoint_process::vmas::prepare();
 }

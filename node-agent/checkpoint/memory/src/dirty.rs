@@ -80,7 +80,7 @@ pub struct DirtyPageTracker {
     /// Whether copy-on-write pages in private file mappings are tracked.
     with_files: bool,
     tracked: BTreeMap<i32, tracked::TrackedProcess>,
-    /// Container PIDs of the processes that have exited since the last completed scan.
+    /// Container PIDs of the processes that have exited since the last completed dirty-page scan.
     exited: Vec<u32>,
     shared: shared::SharedMemory,
 }
@@ -90,10 +90,11 @@ pub struct DirtyPageTracker {
 pub struct MemoryScan {
     /// The processes whose memory Dray transfers itself, outside of CRIU.
     pub processes: Vec<ProcessScan>,
-    /// Container PIDs of processes from the previous scan whose memory Dray no longer transfers, usually
-    /// because they exited.
+    /// Container PIDs of processes from the previous dirty-page scan whose memory Dray no longer transfers,
+    /// usually because they exited.
     pub exited: Vec<u32>,
-    /// Time spent comparing shared memory. The comparison takes equally long during the freeze.
+    /// Time spent comparing shared memory to find its changed pages. The final scan takes equally long for
+    /// this while the container is frozen.
     pub compare_time: Duration,
     /// Whether the container was frozen during the scan.
     is_exact: bool,
@@ -109,11 +110,11 @@ pub struct ProcessScan {
     /// Whether the process is new or has called `exec`. If so, all pages sent earlier for its container PID
     /// are invalid.
     pub fresh: bool,
-    /// The mappings that Dray transfers itself, outside of CRIU.
+    /// The memory mappings that Dray transfers itself, outside of CRIU.
     pub mappings: Ranges,
     /// The pages in `mappings` that have private content. All other pages are zero or file-backed.
     pub present: Ranges,
-    /// The present pages that may have changed since the last scan.
+    /// The pages in `present` that may have changed since the last dirty-page scan.
     pub written: Ranges,
 }
 
@@ -132,8 +133,8 @@ pub enum ScanError {
 }
 
 impl ProcessScan {
-    /// Returns the pages in `there` (those on the target) that the source no longer has, and that the target
-    /// must discard. Some may be sent again later, which is harmless.
+    /// Returns the pages in `on_target` that the process no longer has on the migration's source node, and
+    /// that the target node must discard. Some may be sent again later, which is harmless.
     #[must_use]
     pub fn dropped(&self, on_target: &Ranges) -> Ranges {
         on_target.subtract(&self.present)

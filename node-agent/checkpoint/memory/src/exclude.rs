@@ -35,8 +35,8 @@ mod supervisor;
 
 pub use supervisor::exclude_memory;
 
-/// Runs slow one-time initialization ahead of time, ideally before freezing a container. Otherwise it runs on
-/// first use.
+/// Runs the slow one-time setup for listing memory mappings ahead of time, ideally before freezing a
+/// container. Otherwise it runs on first use.
 pub fn prepare() {
     checkpoint_process::vmas::prepare();
 }

@@ -1,4 +1,5 @@
-//! Migrates process memory: dirty page tracking, the page store and the pager.
+//! Migrates process memory: dirty page tracking, the page store (which holds the received pages on the target
+//! node) and the pager (the userfaultfd handler that copies them into restored processes).
 
 pub mod dirty;
 pub mod exclude;

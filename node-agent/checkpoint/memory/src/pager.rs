@@ -68,11 +68,13 @@ use serve::{FaultServer, PagerStats};
 /// Maximum size of an encoded [`PagerReport`].
 const REPORT_BYTES_MAX: usize = 4096;
 
-/// File descriptors reserved for the shim, regardless of the number of processes. The shim needs them to
-/// accept agent connections, without which missing pages would never arrive.
+/// Number of file descriptors that the pager (userfaultfd handler) leaves free for the container's shim,
+/// whose descriptor table it shares. The shim needs them to accept node agent connections, without which
+/// missing pages would never arrive.
 const SHIM_RESERVED_FDS: u64 = 64;
 
-/// A handle to a running pager process, held by the process that started it.
+/// A handle to a running pager, held by the process that started it. The pager is the process that fills a
+/// restored container's memory through userfaultfd.
 #[derive(Debug)]
 pub struct Pager {
     process: OwnedFd,
@@ -80,31 +82,34 @@ pub struct Pager {
     finished: bool,
 }
 
-/// A status report from the pager to the shim.
+/// A status report from the pager (the process that fills a restored container's memory) to the container's
+/// shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "kebab-case")]
 pub enum PagerReport {
-    /// The pager is handling the page faults of all processes, so the container may run.
+    /// The pager (userfaultfd handler) is handling the page faults of all restored processes, so the
+    /// container may run.
     Ready,
-    /// All memory is filled and the pager has exited.
+    /// All of the restored container's memory is filled, and the pager (userfaultfd handler) has exited.
     Filled {
-        /// Number of pages filled.
+        /// Number of memory pages copied into the restored processes.
         pages: u64,
         /// Number of page faults handled.
         faults: u64,
-        /// Milliseconds since the `Ready` report.
+        /// Milliseconds from the `Ready` report until all memory was filled.
         ms: u64,
     },
-    /// The pager has failed and exited. The container must not start or continue running.
+    /// The pager (userfaultfd handler) has failed and exited. The container must not start or continue
+    /// running.
     Failed { message: String },
 }
 
-/// The pager process couldn't be started.
+/// The pager process, which fills a restored container's memory, couldn't be started.
 #[derive(Debug, Error)]
-#[error("failed to start the pager")]
+#[error("failed to start the pager, which loads the restored container's memory")]
 pub struct PagerStartError(#[source] io::Error);
 
-/// A fatal error in the pager process.
+/// A fatal error in the pager process, which fills a restored container's memory.
 #[derive(Debug, Error)]
 enum PagerError {
     #[error(transparent)]
@@ -118,8 +123,9 @@ enum PagerError {
 }
 
 impl Pager {
-    /// Starts a pager for a restored container that hasn't run yet. `pids` are host PIDs, and may include
-    /// processes without stored memory. The caller must be single-threaded.
+    /// Starts a pager (userfaultfd handler process) for a restored container that hasn't run yet. `pids` are
+    /// host PIDs, and may include processes that have no pages in `store`. The caller must be
+    /// single-threaded.
     ///
     /// # Errors
     /// Fails only if the pager process can't be created. All later failures arrive as a [`PagerReport`].
@@ -142,8 +148,9 @@ impl Pager {
         }
     }
 
-    /// Passes the pager a connection to the agent that fetches missing pages, replacing any previous
-    /// connection. Must be called by the process that started the pager.
+    /// Passes the pager (userfaultfd handler) a connection to the node agent, which fetches missing pages
+    /// from the source node. Replaces any previous connection. Must be called by the process that started the
+    /// pager.
     ///
     /// # Errors
     /// Fails if the pager has exited.
@@ -159,7 +166,8 @@ impl Pager {
         [self.reports.as_fd(), self.process.as_fd()]
     }
 
-    /// Returns the next report without blocking. `Filled` or `Failed` is the last one.
+    /// Returns the next status report from the pager (userfaultfd handler) without blocking. `Filled` or
+    /// `Failed` is the last one.
     pub fn report(&mut self) -> Option<PagerReport> {
         if self.finished {
             return None;
@@ -168,7 +176,9 @@ impl Pager {
         let ended = self.has_exited();
         let report = match self.receive() {
             None if !ended => return None,
-            None => PagerReport::Failed { message: "the pager was killed".to_owned() },
+            None => PagerReport::Failed {
+                message: "the pager, which loads the restored container's memory, was killed".to_owned(),
+            },
             Some(report) => report,
         };
         if report != PagerReport::Ready {
@@ -191,7 +201,7 @@ impl Pager {
     }
 }
 
-/// The main function of the forked pager process.
+/// The main function of the forked pager process, which fills the restored container's memory.
 fn run_pager(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
     // The name only serves `ps` and similar tools, so failure is harmless.
     let _named = nix::sys::prctl::set_name(c"dray-pager");
@@ -201,8 +211,8 @@ fn run_pager(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
     send_report(reports, &report);
 }
 
-/// Lowers the pager's `RLIMIT_NOFILE` to reserve descriptors for the shim. The two share a descriptor table,
-/// but not the limit.
+/// Lowers the `RLIMIT_NOFILE` of the pager (userfaultfd handler) to reserve file descriptors for the
+/// container's shim. The two processes share a descriptor table, but not the limit.
 fn reserve_shim_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let current = limit.current.map(|all| all - SHIM_RESERVED_FDS.min(all / 2));
@@ -252,7 +262,8 @@ fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Fau
 fn send_report(reports: &OwnedFd, report: &PagerReport) {
     let mut bytes = serde_json::to_vec(report).unwrap_or_default();
     if bytes.len() > REPORT_BYTES_MAX {
-        let message = "failed to fill memory (error message too long to report)".to_owned();
+        let message =
+            "failed to load the restored container's memory (error message too long to report)".to_owned();
         bytes = serde_json::to_vec(&PagerReport::Failed { message }).unwrap_or_default();
     }
     // If the send fails, the shim is gone and so is the container.

@@ -1,13 +1,14 @@
-//! The page store on the migration target, which holds the pages received from the source until the pager
-//! fills them into the restored processes.
+//! The page store on a migration's target node, which holds the memory pages received from the source node
+//! until the pager (userfaultfd handler) copies them into the restored processes.
 //!
 //! ```text
-//! write, drop_pages, forget ─► ... ─► set_carried, miss ─► seal ─► (descriptors, to the shim) ─► taken by the pager
+//! write, drop_pages, remove_process ─► ... ─► set_excluded, mark_missing ─► seal ─► (descriptors, to the
+//! shim) ─► pager
 //! ```
 //!
-//! A resent page replaces the earlier copy and freed slots are reused, so the store never exceeds its peak
-//! content size. Pages are kept in memory up to a limit, and spill to an unlinked file beyond it. The index
-//! takes at most 64 bytes per extent.
+//! A resent page replaces the earlier copy and freed slots (byte ranges of the store) are reused, so the
+//! store never exceeds its peak content size. Pages are kept in memory up to a limit, and spill to an
+//! unlinked file beyond it. The index takes at most 64 bytes per contiguous range of pages.
 //!
 //! In a post-copy migration, pages may be *missing*: they have slots in the store, but their content arrives
 //! while the pager is already running.
@@ -35,11 +36,11 @@ use slots::{Slot, SlotAllocator};
 /// The end of the user address space (x86-64 with 4-level page tables).
 const ADDRESS_END: u64 = 1 << 47;
 
-/// Maximum number of processes in a page store.
+/// Maximum number of processes whose memory pages one page store can hold.
 const PROCESSES_MAX: usize = 1 << 16;
 
-/// Maximum number of ranges excluded from the CRIU dump, summed over all processes. At this limit the index
-/// takes 64 MiB.
+/// Maximum number of address ranges excluded from the CRIU dump, summed over all processes. At this limit the
+/// page store's index takes 64 MiB.
 const EXCLUDED_RANGES_MAX: usize = 4 << 20;
 
 /// Holds the received memory pages of one container's processes on the migration target.
@@ -53,11 +54,12 @@ pub struct PageStore {
     excluded_count: usize,
 }
 
-/// The stored pages of one process.
+/// The memory pages that the migration's target node has received for one process.
 #[derive(Debug, Default)]
 struct StoredProcess {
     pages: Extents,
-    /// The pages that have slots, but whose content hasn't arrived yet.
+    /// The pages that have space reserved in the page store, but whose content hasn't arrived yet
+    /// (post-copy).
     missing: Ranges,
     excluded: Ranges,
 }
@@ -65,10 +67,10 @@ struct StoredProcess {
 /// An error from a [`PageStore`] operation. After a failed write, the content of the affected pages is undefined.
 #[derive(Debug, Error)]
 pub enum PageStoreError {
-    /// The memfd or the spill file couldn't be created.
-    #[error("failed to create the page store (spill directory {dir})")]
+    /// The memfd for the received pages, or the disk file that they spill to, couldn't be created.
+    #[error("failed to create the store for received memory pages (overflow directory {dir})")]
     Create {
-        /// The directory for the spill file.
+        /// The directory for the file that holds the pages that don't fit in memory.
         dir: PathBuf,
         #[source]
         cause: io::Error,
@@ -78,27 +80,28 @@ pub enum PageStoreError {
         "invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the user address space"
     )]
     Address { address: u64, bytes: usize },
-    #[error("failed to write to the page store")]
+    #[error("failed to store the received memory pages")]
     Write(#[source] io::Error),
-    #[error("page store exceeds the limit of {PROCESSES_MAX} processes")]
+    #[error("received memory pages for more than the limit of {PROCESSES_MAX} processes")]
     Processes,
     #[error("memory excluded from the CRIU dump exceeds the limit of {EXCLUDED_RANGES_MAX} ranges")]
     Ranges,
-    /// A stored page lies outside the ranges set with [`PageStore::set_excluded`].
+    /// A received page lies outside the address ranges that were excluded from the CRIU dump
+    /// ([`PageStore::set_excluded`]).
     #[error(
-        "process {process} has stored pages at {address:#x}, outside the memory excluded from the CRIU dump"
+        "received memory pages for process {process} at {address:#x}, outside the memory excluded from the CRIU dump"
     )]
     Stray {
         /// PID in the container.
         process: u32,
-        /// Address of the first stray page.
+        /// Address of the first page that lies outside the memory excluded from the CRIU dump.
         address: u64,
     },
 }
 
 impl PageStore {
-    /// Creates an empty store that keeps up to `memory_bytes` in memory, and the rest in an unlinked file in
-    /// `spill_dir`.
+    /// Creates an empty page store that keeps up to `memory_bytes` of received pages in memory, and the rest
+    /// in an unlinked file in `spill_dir`.
     pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, PageStoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
             .map_err(|cause| PageStoreError::Create { dir: spill_dir.to_owned(), cause })?;
@@ -146,7 +149,8 @@ impl PageStore {
         Ok(())
     }
 
-    /// Reserves slots for pages of `process` whose content will be fetched after the restore (post-copy).
+    /// Reserves space in the page store for pages of `process` whose content will be fetched after the
+    /// restore (post-copy).
     pub fn mark_missing(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
         self.check_process_limit(process)?;
         self.drop_pages(process, pages);
@@ -161,7 +165,7 @@ impl PageStore {
             .map_err(|cause| PageStoreError::Create { dir: self.spill_dir.clone(), cause })
     }
 
-    /// Discards `pages` of `process`. Pages that aren't stored are ignored.
+    /// Discards `pages` of `process` from the page store. Pages that aren't stored are ignored.
     pub fn drop_pages(&mut self, process: u32, pages: &Ranges) {
         let Some(stored) = self.processes.get_mut(&process) else { return };
         stored.missing = stored.missing.subtract(pages);
@@ -170,7 +174,7 @@ impl PageStore {
         }
     }
 
-    /// Discards everything stored for `process`.
+    /// Discards all memory pages stored for `process`.
     pub fn remove_process(&mut self, process: u32) {
         let Some(stored) = self.processes.remove(&process) else { return };
         self.excluded_count -= stored.excluded.iter().len();
@@ -178,7 +182,7 @@ impl PageStore {
     }
 
     /// Sets the address ranges of `process` that were excluded from the CRIU dump and are restored only from
-    /// this store. Pages in these ranges that aren't stored are zero.
+    /// this page store. Pages in these ranges that aren't stored are zero.
     ///
     /// # Errors
     /// Fails if the total number of ranges exceeds the store's limit.
@@ -196,12 +200,12 @@ impl PageStore {
         self.slots.used()
     }
 
-    /// Returns the container PIDs of the processes in the store.
+    /// Returns the container PIDs of the processes in the page store.
     pub fn processes(&self) -> impl Iterator<Item = u32> + '_ {
         self.processes.keys().copied()
     }
 
-    /// Finalizes the store, so that it can be passed to the pager.
+    /// Finalizes the store of received pages, so that it can be passed to the pager (userfaultfd handler).
     ///
     /// # Errors
     /// Fails if a stored page lies outside the ranges set with [`PageStore::set_excluded`], or the index can't be
@@ -227,7 +231,8 @@ fn pages_at(address: u64, bytes: usize) -> Result<Span, PageStoreError> {
     if whole { Ok(Span { start: address, end }) } else { Err(wrong()) }
 }
 
-/// Assigns the pages of `span` to slots of the same total size.
+/// Maps the pages of the address range `span` to `slots`, which are byte ranges of the page store with the
+/// same total size.
 fn assign_slots(span: Span, slots: Vec<Slot>) -> Vec<Extent> {
     let mut start = span.start;
     let lay = |slot: Slot| {

@@ -1,5 +1,5 @@
-//! Full-content checksums for `verify: contents`. Each node computes them from its own data, independently of
-//! dirty tracking.
+//! Checksums of all migrated memory and files, for the `verify: contents` setting. The source and target
+//! nodes each compute them from their own data, independently of dirty tracking.
 //!
 //! Zeros, holes and absent pages hash the same, because an application can't distinguish them by reading.
 
@@ -18,10 +18,10 @@ use twox_hash::XxHash3_64;
 const PAGE: usize = 4096;
 /// Granularity at which a checksum mismatch is located.
 const REGION_BYTES: u64 = 1 << 20;
-/// Maximum total number of items and regions. The container controls their number, and the agent holds them
-/// in memory.
+/// Maximum total number of checksummed items (such as files) and 1 MiB regions. The container controls their
+/// number, and the node agent holds them in memory.
 const ENTRIES_MAX: usize = 4 << 20;
-/// Maximum number of differences listed in an error message.
+/// Maximum number of checksum mismatches listed in an error message.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
 /// Content checksums of named items, such as files or the memory of processes.
@@ -36,17 +36,17 @@ pub struct Checksums {
 struct ItemChecksums {
     /// Metadata that must match in addition to the content, such as a file's mode and size.
     attributes: String,
-    /// Checksum of each region that isn't all zeros, keyed by region index.
+    /// Checksum of each 1 MiB region that isn't all zeros, keyed by region index.
     regions: BTreeMap<u64, u64>,
 }
 
-/// The content checksums of the source and the target don't match.
+/// The checksums of memory or file contents differ between a migration's source and target nodes.
 #[derive(Debug, thiserror::Error)]
 #[error("content verification failed: {0}")]
 pub struct ContentsDiffer(String);
 
 impl Checksums {
-    /// Computes the checksums of a volume image, bypassing cached pages to read what is on disk.
+    /// Computes the checksums of a volume's disk image, bypassing cached pages to read what is on disk.
     pub fn of_image(name: &str, path: &Path) -> io::Result<Self> {
         let (image, mut sums) = (File::open(path)?, Self::default());
         let size = image.metadata()?.len();
@@ -57,7 +57,8 @@ impl Checksums {
         Ok(sums)
     }
 
-    /// Compares the source's checksums with the target's.
+    /// Compares the content checksums from a migration's source node (`self`) with those from its target
+    /// node.
     ///
     /// # Errors
     /// Lists the first few differences.
@@ -73,7 +74,8 @@ impl Checksums {
         if named.is_empty() { Ok(()) } else { Err(ContentsDiffer(named.join("; "))) }
     }
 
-    /// Registers an item and its metadata. Must be called before adding the item's content.
+    /// Registers an item to checksum, such as a file or a process's memory, and its metadata. Must be called
+    /// before adding the item's content.
     pub fn add_item(&mut self, name: &str, attributes: String) -> io::Result<()> {
         // A long path counts as several entries.
         self.count(1 + (name.len() + attributes.len()) / 128)?;
@@ -81,7 +83,8 @@ impl Checksums {
         Ok(())
     }
 
-    /// Adds content to an item at a page-aligned position. Calls may come in any order.
+    /// Adds `bytes`, at a page-aligned position, to the checksums of the file or process memory called
+    /// `name`. Calls may come in any order.
     pub fn add(&mut self, name: &str, position: u64, bytes: &[u8]) -> io::Result<()> {
         let regions = &mut self.items.get_mut(name).ok_or(io::ErrorKind::NotFound)?.regions;
         let known = regions.len();
@@ -95,8 +98,8 @@ impl Checksums {
         self.count(added)
     }
 
-    /// Adds a page-aligned range of a file to an item, at `position`. Holes are skipped, because reading them
-    /// would allocate pages in shared memory.
+    /// Adds a page-aligned range of `file` to the checksums of the item called `name`, at `position`. Holes
+    /// are skipped, because reading them would allocate pages in shared memory.
     pub fn add_file(&mut self, name: &str, file: &File, range: Range<u64>, position: u64) -> io::Result<()> {
         let mut buffer = Vec::new();
         for_each_extent(file, range.clone(), |Range { start: mut at, end }| {
@@ -143,7 +146,8 @@ pub fn for_each_extent(
     Ok(())
 }
 
-/// Describes how an item differs between source and target, as a phrase to follow the item's name.
+/// Describes how a checksummed file or process memory differs between a migration's source and target, as a
+/// phrase to follow its name.
 fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) -> Option<String> {
     let (source, target) = match (source, target) {
         (Some(source), Some(target)) => (source, target),

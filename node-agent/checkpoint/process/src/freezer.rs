@@ -16,16 +16,16 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Interval for polling the freezer state. Freezing takes 0.5 to 1.5 ms, and faster polling costs more than
-/// it saves.
+/// Interval for polling the cgroup freezer's state. Freezing takes 0.5 to 1.5 ms, and faster polling costs
+/// more than it saves.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Interval for repeating the freeze request. The v1 freezer can get stuck in `FREEZING` if a process forks
 /// meanwhile.
 const FREEZE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. A thread in execve(2) waits for its
-/// sibling threads to exit, which they cannot do while frozen.
+/// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. This breaks a deadlock: a thread in
+/// execve(2) waits for its sibling threads to exit, which they cannot do while frozen.
 const BRIEF_THAW_AFTER: Duration = Duration::from_millis(500);
 
 /// How long a stuck v1 cgroup stays thawed: enough for the sibling threads of an execve(2) caller to exit.

@@ -26,9 +26,9 @@
 //!   each syscall is verified before it executes, and interrupted if it takes too long.
 //!
 //! Injection does not work on a process in a frozen cgroup, which either does not stop (cgroup v1) or stops
-//! but executes no syscall (v2). In both cases [`inject_syscalls`] fails and leaves the process unchanged. If the
-//! cgroup is frozen *during* a session, as the shim does when a lease expires, the session blocks until the
-//! process is thawed or killed.
+//! but executes no syscall (v2). In both cases [`inject_syscalls`] fails and leaves the process unchanged. If
+//! the cgroup is frozen *during* a session, as the container's shim does when the task's lease expires, the
+//! session blocks until the process is thawed or killed.
 
 use std::io;
 use std::time::Duration;
@@ -48,12 +48,12 @@ pub use child::inject_from_child;
 pub use halt::with_threads_stopped;
 pub use tracee::InjectionSession;
 
-/// Timeout for a running tracee to stop, which usually takes 0.1 ms. A process waiting for disk I/O or for a
-/// vfork(2) child does not stop at all.
+/// Timeout for a running process to stop for ptrace, which usually takes 0.1 ms. A process waiting for disk
+/// I/O or for a vfork(2) child does not stop at all.
 const RUNNING_STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Timeout for a restored process that has not run yet to stop. It is generous because only that container's
-/// restore waits, and a container with a low CPU limit may be throttled for a while.
+/// Timeout for a restored process that has not run yet to stop for ptrace. It is generous because only that
+/// container's restore waits, and a container with a low CPU limit may be throttled for a while.
 pub const RESTORED_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a stopped tracee to enter an injected syscall, and again to exit it. It expires only if the
@@ -65,15 +65,15 @@ const INJECTED_SYSCALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum InjectError {
     #[error("failed to spawn the tracer thread")]
     Thread(#[source] io::Error),
-    /// Attaching failed, because a debugger is tracing the process or its main thread has exited.
+    /// Attaching with ptrace failed, because a debugger is tracing the process or its main thread has exited.
     #[error("failed to attach to process {pid} with ptrace")]
     Seize {
         pid: i32,
         #[source]
         cause: io::Error,
     },
-    /// The process did not stop, or stopped but executed no syscall. It is frozen or in uninterruptible
-    /// sleep.
+    /// The process did not stop for ptrace, or stopped but did not execute the injected syscall. It is frozen
+    /// or in uninterruptible sleep.
     #[error("timed out waiting for process {pid} to stop: it is frozen or busy")]
     Busy { pid: i32 },
     /// The process runs 32-bit code.
@@ -104,12 +104,12 @@ pub enum InjectError {
     },
 }
 
-/// Stops the main thread of process `pid`, runs `errand` to inject syscalls into it, and resumes it. Uses the
-/// long stop timeout meant for restored processes that have not run yet; use [`inject_from_child`] for running
-/// processes.
+/// Stops the main thread of process `pid` with ptrace, runs `work` to inject syscalls into it, and resumes
+/// it. Uses the long stop timeout meant for restored processes that have not run yet; use
+/// [`inject_from_child`] for running processes.
 ///
 /// # Errors
-/// Fails if the process cannot be stopped or `errand` fails. Unless the process has exited, it resumes
+/// Fails if the process cannot be stopped or `work` fails. Unless the process has exited, it resumes
 /// unchanged.
 pub fn inject_syscalls<T, E>(
     pid: i32,
@@ -131,7 +131,8 @@ where
     })
 }
 
-/// Runs a complete syscall injection session. The calling thread must exit afterwards.
+/// Stops a process with ptrace, runs `work` to inject syscalls into it, and resumes it. The calling thread
+/// must exit afterwards, so that the kernel detaches it in every case.
 fn run_session<T, E: From<InjectError>>(
     mut session: InjectionSession,
     stop_timeout: Duration,

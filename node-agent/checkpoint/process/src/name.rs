@@ -1,4 +1,4 @@
-//! How messages name a process.
+//! How error messages identify a container's process: by PID and command name.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

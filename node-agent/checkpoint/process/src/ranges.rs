@@ -13,7 +13,7 @@ pub const PAGE_BYTES: u64 = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Span {
     pub start: u64,
-    /// Exclusive.
+    /// The first address after the range.
     pub end: u64,
 }
 

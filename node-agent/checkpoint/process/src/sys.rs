@@ -1,4 +1,5 @@
-//! System calls that have no safe wrapper. This file has the TCP socket options; the modules reach into other processes.
+//! System calls that have no safe wrapper. This file covers TCP socket options; its submodules mostly inspect
+//! and control other processes.
 #![expect(unsafe_code, reason = "these calls have no safe wrapper")]
 
 use std::io;

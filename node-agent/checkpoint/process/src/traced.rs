@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use crate::freezer::{Freezer, FreezerError};
 
-/// Interval between checks for remaining tracers.
+/// Interval between checks for outside processes that still ptrace the container.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An error waiting for external tracers to detach. The container must not be thawed yet.

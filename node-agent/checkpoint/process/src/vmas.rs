@@ -25,7 +25,8 @@ use walk::VmaWalker;
 /// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to the kernel.
 const VSYSCALL: &str = "[vsyscall]";
 
-/// Loads and self-tests the BPF iterator. This is slow the first time, so call it before anything is frozen.
+/// Loads and self-tests the BPF iterator that lists memory mappings. This is slow the first time, so call it
+/// before a container is frozen.
 pub fn prepare() {
     walker();
 }

@@ -19,7 +19,8 @@ use checkpoint_inspect::validation::AddedRestriction;
 use checkpoint_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
 
-/// State derived from the dump manifest and image validation before CRIU reads the images.
+/// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU reads
+/// them.
 pub(super) struct RestoreInputs {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
@@ -27,7 +28,7 @@ pub(super) struct RestoreInputs {
     pub(super) added_restrictions: BTreeSet<AddedRestriction>,
 }
 
-/// The state of a restore in progress.
+/// The state of a CRIU restore in progress.
 pub(super) struct RestoreRun<'a> {
     spec: &'a RestoreSpec,
     inputs: RestoreInputs,
@@ -41,8 +42,8 @@ pub(super) struct RestoreRun<'a> {
     /// Init PID of the task's main container, and the namespaces shared with it.
     joins: Option<(i32, SharedNamespaces)>,
     joiner: Option<NamespaceJoiner>,
-    /// Keeps cgroup attaches fast until init is in its cgroups. Dropped then, because later hooks may fork
-    /// and need a single-threaded process.
+    /// Keeps moving a process into a cgroup fast until the restored init is in its cgroups. It is dropped
+    /// then, because later hooks may fork and need a single-threaded process.
     fast_attach: Option<FastCgroupAttach>,
     hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     init: Option<i32>,
@@ -51,7 +52,8 @@ pub(super) struct RestoreRun<'a> {
 }
 
 impl<'a> RestoreRun<'a> {
-    /// `main` is the init PID of the container whose namespaces the restored container shares.
+    /// Starts tracking a CRIU restore. `main` is the init PID of the container whose namespaces the restored
+    /// container shares.
     pub(super) fn new(
         spec: &'a RestoreSpec,
         inputs: RestoreInputs,
@@ -190,14 +192,14 @@ impl<'a> RestoreRun<'a> {
         Ok(())
     }
 
-    /// Kills the container, which CRIU no longer does on a refusal after `post-restore`. If this fails, the
-    /// container stays frozen.
+    /// Kills the restored container, which CRIU no longer does itself when a hook aborts the restore after
+    /// `post-restore`. If this fails, the container stays frozen.
     fn kill_all(&self) {
         let _frozen = self.freezer().map(|freezer| freezer.kill_all());
     }
 
-    /// Kills the container and CRIU. At `pre-resume`, CRIU ignores a refusal and would wait forever for the
-    /// killed processes.
+    /// Kills the restored container and CRIU. At `pre-resume`, CRIU ignores a hook's error and would wait
+    /// forever for the killed processes.
     fn kill_with_criu(&self) {
         self.kill_all();
         let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
@@ -221,7 +223,8 @@ impl<'a> RestoreRun<'a> {
         locks::reacquire_lost(&self.inputs.locks, &self.freezer()?).map_err(|error| refusal(&error))
     }
 
-    /// Places init in the container's cgroups. It has no children yet, so they will inherit the cgroups.
+    /// Places the restored init in the container's cgroups. It has no children yet, so those that CRIU
+    /// creates later inherit the cgroups.
     fn enter_cgroups(&mut self) -> HookResult {
         let init = self.init()?;
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
@@ -239,8 +242,8 @@ impl<'a> RestoreRun<'a> {
     }
 }
 
-/// Kills the init orphaned by a killed CRIU, which is now our child and would wait forever. Checks that it is
-/// our child first: if CRIU already reaped it, its PID may have been reused.
+/// Kills the restored init process after CRIU was killed, because init is now our child and would wait
+/// forever. Checks that it is our child first: if CRIU already reaped it, its PID may have been reused.
 fn kill_orphan(cause: &CriuSessionError, init: Option<i32>) {
     let (CriuSessionError::Exited { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else { return };
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;

@@ -13,7 +13,7 @@ const ASSUMED_READ_RATE: u64 = 1_000_000_000;
 /// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES_MIN: u64 = 128 << 10;
 
-/// Measurements from the latest pre-copy round and the scan after it.
+/// Measurements from the latest pre-copy round and the scan for changed memory and files after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RoundMeasurement {
     /// Time since pre-copy started.
@@ -22,13 +22,14 @@ pub struct RoundMeasurement {
     pub memory_bytes: u64,
     /// Changed files that the latest scan found and that have not been sent yet.
     pub files: FileMeasurement,
-    /// Interval in which the pending data was dirtied. Zero at the first scan.
+    /// Length of the interval in which the task changed the memory and files still to send. Zero before the
+    /// first pre-copy round.
     pub dirtied_in: Duration,
-    /// Bytes of the latest round that the target acknowledged, before compression.
+    /// Bytes of the latest pre-copy round that the target node acknowledged, before compression.
     pub sent_bytes: u64,
     /// Size of `sent_bytes` on the wire, after compression.
     pub link_bytes: u64,
-    /// Time until the target had acknowledged `sent_bytes`.
+    /// Time until the migration's target node had acknowledged `sent_bytes`.
     pub sent_in: Duration,
     /// Fixed freeze overhead: the freeze time apart from sending the remaining data.
     pub fixed: Duration,
@@ -43,9 +44,9 @@ pub struct FileMeasurement {
     pub send_bytes: u64,
     /// Time taken to scan for changed files.
     pub scan_time: Duration,
-    /// Bytes that the latest round read.
+    /// Bytes of files that the latest pre-copy round read.
     pub last_read_bytes: u64,
-    /// Time that the latest round spent reading, excluding sending.
+    /// Time that the latest pre-copy round spent reading files, excluding sending.
     pub last_read_time: Duration,
 }
 
@@ -68,7 +69,7 @@ pub enum PayloadKind {
 pub struct FreezeEstimate {
     /// Total freeze time if the task were frozen now.
     pub freeze: Duration,
-    /// Part of the freeze time that is independent of the remaining data.
+    /// Part of a migration's freeze time that is independent of how much data is left to send.
     pub fixed: Duration,
     /// Part of the freeze time spent sending memory.
     pub memory: Duration,
@@ -110,8 +111,8 @@ impl Rates {
         Rates { bandwidth: bandwidth.max(1), read_rate: ASSUMED_READ_RATE, compression_permille: 1000 }
     }
 
-    /// Averages the latest measurements into the estimates. A round that mostly read files gives only a lower
-    /// bound on the bandwidth.
+    /// Averages the latest pre-copy round's measurements into the bandwidth and file read rate estimates. A
+    /// round that mostly read files gives only a lower bound on the bandwidth.
     pub(super) fn update(&mut self, measured: &RoundMeasurement) {
         let files = &measured.files;
         if files.last_read_bytes >= SAMPLE_BYTES_MIN {

@@ -3,10 +3,12 @@
 use crate::rate::time;
 use std::time::Duration;
 
-/// Bounds on how long before the scheduler's deadline the source cancels a migration.
+/// Bounds on how long before the scheduler's deadline the source node cancels a migration that hasn't
+/// converged.
 const MIN_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(2);
-/// Number of items that may still have to enter a full send queue before the cancellation takes effect.
+/// Number of pieces of migration data that may still have to enter a full send queue before a cancellation
+/// takes effect.
 const DEADLINE_MARGIN_ITEMS: u64 = 4;
 
 /// The pre-copy settings of a workload's migration policy.
@@ -14,24 +16,24 @@ const DEADLINE_MARGIN_ITEMS: u64 = 4;
 pub struct PrecopyPolicy {
     /// Whether data is copied while the task runs. If not, the migration is stop-and-copy.
     pub precopy: bool,
-    /// Whether to freeze after one round, however much data remains.
+    /// Whether to freeze the task after one pre-copy round, however much data remains.
     pub single_round: bool,
     /// Downtime budget: the freeze time to aim for.
     pub budget: Duration,
     /// Maximum duration of the pre-copy phase.
     pub timeout: Duration,
-    /// Whether to force the freeze at the timeout instead of canceling the migration.
+    /// Whether to freeze the task anyway when pre-copy times out, instead of canceling the migration.
     pub force: bool,
     /// Bandwidth limit in bytes per second.
     pub limit: Option<u64>,
 }
 
 impl PrecopyPolicy {
-    /// Shortens the timeout so that the source cancels before the scheduler aborts the migration at
-    /// `deadline_ms` (Unix milliseconds on the leader's clock), because only the source can report what
-    /// failed to converge. The margin includes time to enqueue items of up to `item_bytes`. With too much
-    /// clock skew, the scheduler aborts first. A policy that forces the freeze is returned unchanged, because
-    /// the scheduler does the forcing.
+    /// Shortens the pre-copy timeout so that the source node cancels the migration before the scheduler
+    /// aborts it at `deadline_ms` (Unix milliseconds on the leader's clock), because only the source can
+    /// report what failed to converge. The margin includes time to enqueue a few pieces of data of up to
+    /// `item_bytes` each. With too much clock skew, the scheduler aborts first. A policy that forces the
+    /// freeze is returned unchanged, because the scheduler does the forcing.
     pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> PrecopyPolicy {
         let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));

@@ -1,4 +1,4 @@
-//! Creates an image by adding one layer to a base image, like `docker commit`.
+//! Creates a container image by adding one layer to a base image, like `docker commit`.
 
 use std::io::Read;
 
@@ -12,22 +12,23 @@ use crate::reference::ImageReference;
 use crate::store::ImageStore;
 use crate::stream::HashingReader;
 
-/// The name of a committed image and the history entry for its new layer.
+/// Options for creating a container image like `docker commit`: its name, and the history entry for its new
+/// layer.
 #[derive(Clone, Debug)]
 pub struct CommitOptions {
-    /// The new image's name.
+    /// The new container image's name.
     pub reference: ImageReference,
-    /// Creation time of the layer, in RFC 3339 format.
+    /// Creation time of the new image layer, in RFC 3339 format.
     pub created: String,
-    /// The command that created the layer.
+    /// The command that created the new image layer.
     pub created_by: String,
-    /// The user's comment on the layer.
+    /// The user's comment on the new image layer.
     pub comment: String,
 }
 
 impl ImageStore {
-    /// Creates an image from `base` plus `layer`, an uncompressed tar. The new image inherits the command,
-    /// environment and user of `base`.
+    /// Creates a container image from `base` plus `layer`, an uncompressed tar. The new image inherits the
+    /// command, environment and user of `base`.
     pub fn commit(
         &self,
         base: &Image,

@@ -15,7 +15,7 @@ use crate::digest::{Blob, Digest};
 
 const DOCKER_MANIFEST: &str = "manifest.json";
 
-/// One image in `manifest.json`.
+/// One container image in the `manifest.json` of a `docker save` archive.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SavedImage {
@@ -25,7 +25,7 @@ struct SavedImage {
     layers: Vec<String>,
 }
 
-/// Returns all images in the archive, or `None` if the source is not a Docker archive.
+/// Returns all container images in a `docker save` archive, or `None` if `source` is not such an archive.
 pub(super) fn find_images(
     source: &ImportSource,
     staging: &mut Staging<'_>,
@@ -57,7 +57,8 @@ pub(super) fn names_by_config(
     Ok(names)
 }
 
-/// Generates and stages an OCI manifest for an already staged config and layers.
+/// Generates an OCI manifest for an image config and layers, and writes it next to them in the import's
+/// staging directory.
 pub(super) fn write_manifest(
     config: &Blob,
     layers: &[Blob],

@@ -9,14 +9,14 @@ use super::source::{ImportSource, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
 use crate::digest::{Blob, Digest};
 
-/// Maximum nesting depth of image indexes. Real layouts need two levels.
+/// Maximum nesting depth of OCI image indexes. Real layouts need two levels.
 const MAX_DEPTH: usize = 4;
 /// The annotation in which `docker save` and containerd store the full image name.
 const FULL_NAME: &str = "io.containerd.image.name";
-/// The OCI annotation that holds either a full image name or only a tag, depending on the writer.
+/// The OCI annotation that holds either a full image name or only a tag, depending on the tool that wrote it.
 pub(crate) const REF_NAME: &str = "org.opencontainers.image.ref.name";
 
-/// The subset of an image index that is needed to select a manifest.
+/// The subset of an OCI image index that is needed to select a manifest.
 #[derive(Deserialize)]
 struct Index {
     manifests: Vec<Descriptor>,
@@ -37,15 +37,16 @@ struct Platform {
     os: String,
 }
 
-/// An index or a manifest. They are told apart by their `manifests` or `config` field, because media types
-/// vary between writers.
+/// An OCI image index or manifest. They are told apart by their `manifests` or `config` field, because media
+/// types vary between image tools.
 #[derive(Deserialize)]
 struct Document {
     manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
 }
 
-/// Returns the layout's images for `architecture`, or `None` if the source is not an OCI layout.
+/// Returns the container images for `architecture` in an OCI layout, or `None` if `source` is not an OCI
+/// layout.
 pub(super) fn find_images(
     source: &ImportSource,
     staging: &mut Staging<'_>,
@@ -76,7 +77,7 @@ struct Reader<'r, 's> {
 }
 
 impl Reader<'_, '_> {
-    /// Resolves a descriptor to the manifest and config digests for the requested architecture.
+    /// Resolves an OCI descriptor to the image manifest and config digests for the requested architecture.
     fn resolve(
         &mut self,
         descriptor: &Descriptor,
@@ -101,7 +102,8 @@ impl Reader<'_, '_> {
         Ok(None)
     }
 
-    /// Stages a manifest's config and layers. The archive may omit blobs that the store already has.
+    /// Copies an image manifest's config and layers to the import's staging directory. The archive may omit
+    /// blobs that the image store already has.
     fn stage_blobs(&mut self, manifest: &Digest) -> Result<(), ImportError> {
         #[derive(Deserialize)]
         struct Manifest {

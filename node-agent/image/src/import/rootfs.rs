@@ -1,4 +1,4 @@
-//! Builds a single-layer image from a root file system tar and a caller-supplied config.
+//! Builds a single-layer container image from a root file system tar and a caller-supplied config.
 
 use std::io::{self, Read};
 
@@ -10,7 +10,8 @@ use crate::config::ImageConfig;
 use crate::digest::{Blob, Digest};
 use crate::stream::{HashingReader, LimitedReader};
 
-/// Stages the tar as a layer, together with a generated config and manifest.
+/// Writes a root file system tar to the import's staging directory as an image layer, together with a
+/// generated config and manifest.
 pub(super) fn build_image(
     reader: impl Read,
     config: &ImageConfig,

@@ -1,4 +1,5 @@
-//! The input of an import: a directory, or an archive whose files are staged as it is streamed.
+//! The input of a container image import: a directory, or an archive whose files are copied to a staging
+//! directory as it is streamed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,30 +17,34 @@ use crate::digest::Blob;
 use crate::image::MAX_DOCUMENT_BYTES;
 use crate::stream::{Entry, each_entry, read_document};
 
-/// Maximum number of entries in an image archive. Image archives hold a few files per layer, so a larger
-/// archive must be a root file system.
+/// Maximum number of entries in a container image archive. Image archives hold a few files per layer, so a
+/// larger archive must be a plain root file system tar.
 const MAX_ARCHIVE_ENTRIES: u64 = 100_000;
-/// Top-level directories that identify an archive as a root file system and not an image.
+/// Top-level directories that identify an archive as a plain root file system tar and not a container image.
 const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", "var"];
-/// Maximum number of links followed within an archive. Real archives need one step, so more indicates a loop.
+/// Maximum number of symlinks or hard links followed within an image archive. Real archives need one step, so
+/// more indicates a loop.
 const MAX_LINK_STEPS: usize = 4;
 
 /// The files of the image archive or directory that is being imported.
 pub(crate) enum ImportSource {
-    /// The entries of an archive by path. All of its files are already staged.
+    /// The entries of an image archive by path. All of its files are already in the import's staging
+    /// directory.
     Archive(BTreeMap<String, ArchiveEntry>),
-    /// A directory whose files are staged on demand.
+    /// An OCI layout directory, whose files are copied to the import's staging directory on demand.
     Directory(OwnedFd),
 }
 
-/// A staged file or a link in an image archive.
+/// An entry of a container image archive: a file, already copied to the staging directory, or a link to
+/// another entry.
 pub(crate) enum ArchiveEntry {
     File(Blob),
     Link(String),
 }
 
 impl ImportSource {
-    /// Reads a possibly compressed archive to the end and stages its files.
+    /// Reads a possibly compressed image archive to the end and copies its files to the import's staging
+    /// directory.
     pub(crate) fn read_archive(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let reader = Decompressed::new(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
@@ -69,7 +74,8 @@ impl ImportSource {
         Ok(Self::Directory(dir))
     }
 
-    /// Stages and returns the file at `path`, or `None` if it doesn't exist.
+    /// Returns the file at `path` in the image archive or directory as a blob in the staging directory, or
+    /// `None` if it doesn't exist.
     pub(crate) fn find(&self, path: &str, staging: &mut Staging<'_>) -> Result<Option<Blob>, ImportError> {
         match self {
             Self::Archive(items) => Ok(follow(items, path)),
@@ -94,7 +100,7 @@ impl ImportSource {
     }
 }
 
-/// Parses a staged or stored blob as JSON.
+/// Parses a blob from the import's staging directory or the image store as JSON.
 pub(crate) fn parse_document<T: DeserializeOwned>(
     path: &str,
     blob: &Blob,

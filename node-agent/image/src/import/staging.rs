@@ -1,4 +1,5 @@
-//! The staging area that holds an import's blobs until the whole import has been verified.
+//! The staging area that holds the blobs of a container image import until the whole import has been
+//! verified.
 //!
 //! Staged blobs live in a directory under `tmp/` that is removed when the import succeeds or fails.
 //! [`Staging::commit`] moves the selected blobs into the store, where they remain eligible for garbage
@@ -15,7 +16,7 @@ use crate::durable::{self, FileLock};
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
 
-/// The blobs of one import in progress.
+/// A temporary directory that holds the blobs of a container image import until they are verified.
 pub(crate) struct Staging<'s> {
     store: &'s ImageStore,
     sizes: BTreeMap<Digest, u64>,
@@ -26,14 +27,14 @@ pub(crate) struct Staging<'s> {
 }
 
 impl<'s> Staging<'s> {
-    /// Starts an import that may stage up to `max_bytes`.
+    /// Creates the staging directory for a container image import, which may hold up to `max_bytes`.
     pub(crate) fn begin(store: &'s ImageStore, max_bytes: u64) -> io::Result<Self> {
         let lock = store.lock_shared()?;
         let dir = TempDir::with_prefix_in("import-", store.tmp_dir())?;
         Ok(Self { store, sizes: BTreeMap::new(), bytes_left: max_bytes, dir, _lock: lock })
     }
 
-    /// Stages the reader's entire content as a blob.
+    /// Writes the reader's entire content to the import's staging directory as a blob.
     pub(crate) fn add(&mut self, reader: impl Read) -> io::Result<Blob> {
         let mut file = NamedTempFile::new_in(self.dir.path())?;
         let mut reader =
@@ -46,7 +47,7 @@ impl<'s> Staging<'s> {
         Ok(Blob { digest, size })
     }
 
-    /// Looks up a blob by digest, first among the staged blobs and then in the store.
+    /// Looks up a blob by digest, first in the import's staging directory and then in the image store.
     pub(crate) fn find(&self, digest: &Digest) -> io::Result<Option<Blob>> {
         let size = match self.sizes.get(digest) {
             Some(size) => *size,
@@ -59,7 +60,7 @@ impl<'s> Staging<'s> {
         Ok(Some(Blob { digest: digest.clone(), size }))
     }
 
-    /// Opens a staged or stored blob.
+    /// Opens a blob in the import's staging directory or the image store.
     pub(crate) fn open(&self, digest: &Digest) -> io::Result<File> {
         if self.sizes.contains_key(digest) {
             File::open(self.dir.path().join(digest.hex()))
@@ -68,7 +69,7 @@ impl<'s> Staging<'s> {
         }
     }
 
-    /// Durably moves the given staged blobs into the store.
+    /// Durably moves the given blobs from the import's staging directory into the image store.
     pub(crate) fn commit<'d>(&mut self, digests: impl IntoIterator<Item = &'d Digest>) -> io::Result<()> {
         for digest in digests {
             if self.sizes.remove(digest).is_none() {

@@ -1,4 +1,4 @@
-//! Parses and validates the header of one entry in a layer's archive.
+//! Parses and validates the header of one entry in an image layer's tar archive.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -13,22 +13,23 @@ use crate::pax::{PaxRecords, number};
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// An error unpacking one entry of a layer's archive.
+/// An error unpacking one entry of an image layer's tar archive.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
-    /// `..` in a path or hard link, or a whiteout of `.` or `..`.
-    #[error("the path escapes the layer root")]
+    /// A tar entry points outside the image layer: it has `..` in its path or hard link target, or is a
+    /// whiteout of `.` or `..`.
+    #[error("the tar entry's path escapes the layer root")]
     Outside,
-    /// The tar entry type is not allowed in a layer.
+    /// The tar entry type is not allowed in a container image layer.
     #[error("unsupported tar entry type `{}`", char::from(*.0))]
     UnsupportedType(u8),
-    /// A header field, such as an ID, timestamp or link name, has an invalid value.
+    /// A tar header field, such as a UID, timestamp or link name, has an invalid value.
     #[error("invalid {field} field in the tar header")]
     Field { field: &'static str },
     #[error("failed to read the tar header")]
     Header(#[source] io::Error),
-    /// The content is shorter than the header declares.
-    #[error("content is truncated after {actual} of {expected} bytes")]
+    /// The tar entry's content is shorter than its header declares.
+    #[error("the tar entry's content is truncated after {actual} of {expected} bytes")]
     Truncated { expected: u64, actual: u64 },
     /// A file system operation failed.
     #[error("failed to {action}")]
@@ -61,7 +62,7 @@ pub(super) enum EntryKind {
     GlobalHeader,
 }
 
-/// An entry's owner, mode, modification time and extended attributes.
+/// A tar entry's owner, mode, modification time and extended attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EntryMetadata {
     pub(super) uid: u32,
@@ -71,8 +72,8 @@ pub(super) struct EntryMetadata {
     pub(super) xattrs: Vec<(OsString, Vec<u8>)>,
 }
 
-/// Converts an archive path to a path relative to the layer's root. A leading `/` is ignored, and `..` is
-/// rejected.
+/// Converts a tar entry's path to a path relative to the image layer's root. A leading `/` is ignored, and
+/// `..` is rejected.
 pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     let mut path = PathBuf::new();
     for component in Path::new(std::ffi::OsStr::from_bytes(bytes)).components() {
@@ -85,7 +86,7 @@ pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     Ok(path)
 }
 
-/// Determines the kind of file that the entry creates.
+/// Determines the kind of file that a tar entry creates.
 pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, EntryError> {
     let header = entry.header();
     let link =
@@ -113,7 +114,7 @@ fn special(kind: FileType, header: &Header) -> Result<EntryKind, EntryError> {
     Ok(EntryKind::Special { kind, device: makedev(major, minor) })
 }
 
-/// Reads an entry's metadata from its header and PAX records. PAX records take precedence.
+/// Reads a tar entry's metadata from its header and PAX records. PAX records take precedence.
 pub(super) fn read_metadata(header: &Header, records: &PaxRecords<'_>) -> Result<EntryMetadata, EntryError> {
     let xattr = |(key, value): (&[u8], &[u8])| {
         let name = key.strip_prefix(XATTR_PREFIX).filter(|name| accepted_xattr(name))?;
@@ -129,7 +130,7 @@ pub(super) fn read_metadata(header: &Header, records: &PaxRecords<'_>) -> Result
     })
 }
 
-/// Returns a numeric header field, treating a blank one as zero because some tools write zero that way.
+/// Returns a numeric tar header field, treating a blank one as zero because some tools write zero that way.
 fn or_zero(field: &[u8], value: io::Result<u64>) -> Option<u64> {
     value.ok().or_else(|| field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0))
 }
@@ -151,8 +152,8 @@ fn id(in_header: Option<u64>, records: &PaxRecords<'_>, field: &'static str) -> 
     id.filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
 }
 
-/// Whether an xattr from an image is applied. `trusted.overlay.*` would let an image redirect overlayfs to
-/// other paths, and `security.selinux` and similar attributes belong to the host.
+/// Whether an xattr from a container image is applied when unpacking. `trusted.overlay.*` would let an image
+/// redirect overlayfs to other paths, and `security.selinux` and similar attributes belong to the host.
 fn accepted_xattr(name: &[u8]) -> bool {
     name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
 }

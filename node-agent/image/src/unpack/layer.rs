@@ -15,7 +15,7 @@ const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 const AUFS_PREFIX: &[u8] = b".wh..wh.";
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 
-/// Unpacks an uncompressed layer into the empty directory `root`, and reads the archive to its end.
+/// Unpacks an uncompressed image layer into the empty directory `root`, and reads the tar archive to its end.
 pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> Result<(), LayerError> {
     let tree = LayerTree::new(root).map_err(LayerError::Prepare)?;
     let mut unpacker = Unpacker { tree, bytes_left: limits.max_bytes };
@@ -30,16 +30,17 @@ pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> R
     unpacker.tree.finish().map_err(LayerError::Publish)
 }
 
-/// Whether the error only means that the archive lacks its final padding. Some builders end a layer right
-/// after its last file, and other engines accept that. A truncated file fails earlier with a different error.
+/// Whether the error only means that an image layer's tar lacks its final padding. Some image builders end a
+/// layer right after its last file, and other container engines accept that. A truncated file fails earlier
+/// with a different error.
 fn lacks_padding(error: &LayerError) -> bool {
     matches!(error, LayerError::Archive(cause) if cause.to_string() == "unexpected EOF during skip")
 }
 
 struct Unpacker {
     tree: LayerTree,
-    /// Remaining allowance for file content. Tracked separately from the archive size, because sparse files
-    /// can be larger than their archive entries.
+    /// Bytes of file content that may still be unpacked from this image layer. Tracked separately from the
+    /// archive size, because sparse files can be larger than their tar entries.
     bytes_left: u64,
 }
 

@@ -9,10 +9,11 @@ use crate::pax::{BLOCK_BYTES, PaxRecords, number};
 
 /// An all-zero file system block, which can be left as a hole.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// Maximum size of a sparse map in tar blocks (8 MiB), because the map is held in memory.
+/// Maximum size of a sparse file's map of data segments, in tar blocks (8 MiB), because the map is held in
+/// memory.
 const MAP_BLOCKS_MAX: usize = 16_384;
 
-/// Returns the file's logical size including holes, if the entry is sparse in one of the PAX formats.
+/// Returns the file's logical size including holes, if the tar entry is sparse in one of the PAX formats.
 pub(super) fn pax_size(records: &PaxRecords<'_>) -> Option<u64> {
     number(records.get("GNU.sparse.realsize").or_else(|| records.get("GNU.sparse.size"))?)
 }
@@ -67,8 +68,8 @@ fn recorded_map(records: &PaxRecords<'_>) -> Option<Vec<u64>> {
     lists.flat_map(|(_, list)| list.split(|byte| *byte == b',')).map(number).collect()
 }
 
-/// Reads the sparse map of format 1.0 from the start of the content: the segment count, then each offset and
-/// length, one number per line.
+/// Reads a sparse file's segment map in GNU tar's format 1.0 from the start of the tar entry's content: the
+/// segment count, then each offset and length, one number per line.
 fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
     let (mut numbers, mut line) = (Vec::new(), Vec::new());
     let mut block = [0; BLOCK_BYTES];

@@ -1,4 +1,4 @@
-//! Builds the list of overlayfs lower directories for an image.
+//! Builds the list of overlayfs lower directories for a container image.
 //!
 //! A layer may contain `tmp/seed` without an entry for `tmp`. Such an *implied* directory should keep the
 //! owner and mode from a lower layer, but overlayfs shows those of the topmost layer. The layer itself can't
@@ -26,13 +26,14 @@ use crate::store::ImageStore;
 const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 /// Maximum size of an xattr value (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-/// Maximum depth at which implied directories are fixed, because the cost is cubic in the depth. Deeper ones
-/// keep the default owner and mode.
+/// Maximum depth at which implied directories (parents with no tar entry of their own in an image layer) get
+/// their owner and mode from a lower layer, because the cost is cubic in the depth. Deeper ones keep the
+/// default owner and mode.
 const IMPLIED_DEPTH_MAX: usize = 32;
 
 impl ImageStore {
-    /// Unpacks an image if necessary and returns the layer directories of a container's root file system,
-    /// lowest first.
+    /// Unpacks a container image if necessary and returns the layer directories of a container's root file
+    /// system, lowest first.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let mut layers = dedup_layers(&self.unpack(image, limits)?);
         if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
@@ -86,7 +87,8 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
     })
 }
 
-/// Returns the implied directories of all layers except the lowest, together with their ancestors.
+/// Returns the directories that an image layer other than the lowest contains without a tar entry of their
+/// own, together with their ancestors.
 fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     let mut paths = BTreeSet::new();
     for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, HAS_IMPLIED)) {

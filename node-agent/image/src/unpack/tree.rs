@@ -1,4 +1,4 @@
-//! Confined writes to a layer's directory tree: no path can escape its root.
+//! Confined writes to an image layer's directory tree: no path can escape its root.
 //!
 //! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`, so the layer's symlinks, including absolute
 //! ones, only resolve within the layer. The last path component is never followed.
@@ -21,32 +21,36 @@ use rustix::io::Errno;
 use super::entry::EntryMetadata;
 use crate::files::OPAQUE;
 
-/// The xattr that marks a directory as implied: created as a parent, with no entry of its own in the layer.
+/// The xattr that marks a directory as implied: created as a parent, with no tar entry of its own in the
+/// image layer.
 pub(super) const IMPLIED: &str = "trusted.dray.implied";
-/// The xattr on a layer's root that indicates that the layer may contain implied directories.
+/// The xattr on an image layer's root that indicates that the layer may contain implied directories (parents
+/// with no tar entry of their own).
 pub(super) const HAS_IMPLIED: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
 /// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may have
 /// affected its `..` checks.
 const MAX_RESOLVE_TRIES: usize = 64;
 
-/// The root of a layer that is being unpacked.
+/// The root directory of a container image layer that is being unpacked.
 pub(super) struct LayerTree {
     root: Rc<OwnedFd>,
-    /// The most recently resolved parent directory. Entries are grouped by directory, so this avoids most
+    /// The most recently resolved parent directory. Tar entries are grouped by directory, so this avoids most
     /// lookups.
     last_parent: Option<(PathBuf, Rc<OwnedFd>)>,
-    /// Directory mtimes. Applied last, because creating entries changes them.
+    /// The mtimes of unpacked directories. Applied last, because creating files in a directory changes its
+    /// mtime.
     directory_times: BTreeMap<PathBuf, Timespec>,
 }
 
-/// A location in the tree: an open parent directory and a file name in it.
+/// A file's location in an image layer that is being unpacked: an open parent directory and a file name in
+/// it.
 pub(super) struct TreeLocation {
     parent: Rc<OwnedFd>,
     name: OsString,
 }
 
-/// The kind of file that already exists at a location.
+/// The kind of file that already exists at the path where a tar entry is to be unpacked.
 enum ExistingFile {
     Absent,
     Directory,
@@ -55,14 +59,15 @@ enum ExistingFile {
 }
 
 impl LayerTree {
-    /// Opens the empty directory `root` as the root of the tree.
+    /// Opens the empty directory `root` to unpack an image layer into it.
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         let fd = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         chmodat(&fd, ".", Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
         Ok(Self { root: Rc::new(fd), last_parent: None, directory_times: BTreeMap::new() })
     }
 
-    /// Resolves `path` to a location, creating any missing parents as implied directories.
+    /// Resolves `path` in the image layer to its parent directory and file name. Creates any missing parents,
+    /// and marks them as implied (having no tar entry of their own).
     pub(super) fn locate(&mut self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(TreeLocation { parent: Rc::clone(&self.root), name: ".".into() });
@@ -77,7 +82,8 @@ impl LayerTree {
         Ok(TreeLocation { parent: fd, name: name.to_owned() })
     }
 
-    /// Resolves `path` to a location. Its parent directories must already exist.
+    /// Resolves `path` in the image layer to its parent directory and file name. Its parent directories must
+    /// already exist.
     pub(super) fn locate_existing(&self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::IsADirectory.into());
@@ -157,7 +163,7 @@ impl LayerTree {
         self.replacing(place, || mknodat(&*place.parent, &place.name, kind, Mode::empty(), device))
     }
 
-    /// Creates a whiteout, which hides the lower layers' file at this location.
+    /// Creates an overlayfs whiteout, which hides the lower layers' file at this location.
     pub(super) fn whiteout(&mut self, place: &TreeLocation) -> io::Result<()> {
         match place.existing_file()? {
             ExistingFile::Absent => Ok(mknodat(
@@ -173,7 +179,8 @@ impl LayerTree {
         }
     }
 
-    /// Marks the parent directory of `locate` as opaque, hiding its contents in lower layers.
+    /// Marks the parent directory of the given location as opaque for overlayfs, hiding its contents in lower
+    /// layers.
     pub(super) fn opaque_parent(&self, place: &TreeLocation) -> io::Result<()> {
         TreeLocation { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
     }
@@ -201,7 +208,8 @@ impl LayerTree {
         Ok(())
     }
 
-    /// Runs `create`, replacing any existing file. An archive may list a path twice, and the last entry wins.
+    /// Runs `create`, replacing any existing file. A tar archive may list a path twice, and the last entry
+    /// wins.
     fn replacing<T>(&mut self, place: &TreeLocation, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
         match create() {
             Err(Errno::EXIST) => {
@@ -233,7 +241,7 @@ fn check_path_length(directory: OwnedFd) -> io::Result<OwnedFd> {
 }
 
 impl TreeLocation {
-    /// Returns a `/proc/self/fd` path to this location, for system calls that take no directory descriptor.
+    /// Returns a `/proc/self/fd` path to this file, for system calls that take no directory descriptor.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.parent.as_raw_fd().to_string()).join(&self.name)
     }
@@ -251,8 +259,8 @@ impl TreeLocation {
         })
     }
 
-    /// Creates the directory. If it replaces a whiteout, it is marked opaque so that the lower layers stay
-    /// hidden.
+    /// Creates the directory. If it replaces an overlayfs whiteout, it is marked opaque so that the lower
+    /// layers stay hidden.
     fn create_directory_unless_taken(&self) -> io::Result<()> {
         let whiteout = matches!(self.existing_file()?, ExistingFile::Whiteout);
         if whiteout {

@@ -1,4 +1,4 @@
-//! Renders the firewall's nftables ruleset. Pure.
+//! Renders the firewall's nftables ruleset as text, without applying it.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
@@ -27,7 +27,7 @@ const FRAGMENT_RULES: &str = "        meta l4proto tcp ip frag-off & 0x3fff != 0
         ip frag-off & 0x1fff != 0 accept
 ";
 
-/// The node settings on which the ruleset depends.
+/// The node settings on which the nftables ruleset depends.
 pub(super) struct Node<'a> {
     pub(super) spec: &'a NodeSpec,
     /// Whether the node also forwards traffic that isn't Dray's.
@@ -41,7 +41,7 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &nat(node, rules)
 }
 
-/// Renders the `bridge` table, which filters frames between bridge ports.
+/// Renders the nftables `bridge` table, which filters Ethernet frames between bridge ports.
 fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
     let own = Mac::of(node.spec.overlay.addr());
     let owner = |(instance, address): (&String, &Ipv4Addr)| {
@@ -109,7 +109,7 @@ table bridge dray {{
     )
 }
 
-/// Renders the filter chains for packets that the node receives, sends and forwards.
+/// Renders the nftables filter chains for packets that the node receives, sends and forwards.
 fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let nodes = set("nodes", "ipv4_addr", rules.nodes.keys());
     let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
@@ -225,7 +225,7 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     )
 }
 
-/// Renders the chains for NAT and for marking packets that are routed through another node.
+/// Renders the nftables chains for NAT and for marking packets that are routed through another node.
 fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
     let (range, resolver) = (node.spec.overlay.trunc(), node.spec.resolver);
     let here = set("here", "ipv4_addr", &rules.local_tasks);

@@ -87,15 +87,15 @@ const ADDRESS_4: i16 = 4;
 const ADDRESS_6: [i16; 4] = [8, 12, 16, 20];
 const PORT: i16 = 24;
 
-/// The frame pointer register, which points at the top of the stack.
+/// The BPF frame pointer register, which points at the top of the stack.
 const STACK: u8 = 10;
 
-/// Stack offsets of the keys for the service, backend and reverse NAT maps.
+/// BPF stack offsets of the keys for the service, backend and reverse NAT maps.
 const SERVICE_KEY: i16 = -4;
 const BACKEND_KEY: i16 = -16;
 const REVERSE_NAT_KEY: i16 = -32;
 
-/// Generates the BPF program for each hook.
+/// Generates the BPF program that translates service IPs, for each hooked socket call.
 pub(super) struct ProgramGenerator<'a> {
     range: Ipv4Net,
     resolver: Ipv4Addr,
@@ -114,13 +114,13 @@ impl Assembler {
         self.code.push(encode_instruction(code, to, from, offset, value));
     }
 
-    /// Emits a conditional jump to the program's exit.
+    /// Emits a conditional jump to the BPF program's exit.
     fn exit_if(&mut self, code: u8, register: u8, value: i32) {
         self.to_end.push(self.code.len());
         self.add(code, register, 0, 0, value);
     }
 
-    /// Emits code that loads a map into register 1 and the address of a stack slot into register 2.
+    /// Emits BPF code that loads a map into register 1 and the address of a stack slot into register 2.
     fn load_map_args(&mut self, map: &Map, stack_offset: i16) {
         let fd = i32::try_from(map.raw_fd()).unwrap_or(-1);
         self.add(LOAD_MAP, 1, 1, 0, fd);
@@ -129,7 +129,7 @@ impl Assembler {
         self.add(ADD, 2, 0, 0, stack_offset.into());
     }
 
-    /// Patches the jump at index `at` to target the next instruction emitted.
+    /// Patches the BPF jump at index `at` to target the next instruction emitted.
     fn patch_jump(&mut self, at: usize) {
         let distance = i16::try_from(self.code.len() - at - 1).unwrap_or(0);
         self.code[at] |= u64::from(distance.cast_unsigned()) << 16;
@@ -149,8 +149,8 @@ impl<'a> ProgramGenerator<'a> {
         ProgramGenerator { range, resolver, maps }
     }
 
-    /// Generates the program for a hook. Throughout, register 6 points at the `bpf_sock_addr` context and
-    /// register 7 holds the IPv4 address.
+    /// Generates the BPF program for one hooked socket call. Throughout, register 6 points at the
+    /// `bpf_sock_addr` context and register 7 holds the IPv4 address.
     pub(super) fn program(&self, hook: Hook) -> Vec<u64> {
         let mut draft = Assembler::default();
         draft.add(MOVE, 6, 1, 0, 0);
@@ -172,8 +172,8 @@ impl<'a> ProgramGenerator<'a> {
         draft.finish()
     }
 
-    /// Emits code that replaces Docker's resolver address with the node's. Some DNS clients check the source
-    /// of a response even on a connected socket, so the reverse translation is recorded for those too.
+    /// Emits BPF code that replaces Docker's DNS resolver address with the node's. Some DNS clients check the
+    /// source of a response even on a connected socket, so the reverse translation is recorded for those too.
     fn redirect_dns(&self, draft: &mut Assembler, address: i16) {
         let other_address = draft.code.len();
         draft.add(IF_NOT_EQUAL_32, 7, 0, 0, raw_address(DOCKER_RESOLVER).cast_signed());
@@ -187,7 +187,7 @@ impl<'a> ProgramGenerator<'a> {
         draft.patch_jump(other_address);
     }
 
-    /// Emits code that replaces a service IP with the address of one of its tasks.
+    /// Emits BPF code that replaces a service IP with the address of one of its tasks.
     fn select_backend(&self, draft: &mut Assembler, hook: Hook, address: i16) {
         let [services, places, _] = self.maps;
         draft.add(MOVE, 1, 7, 0, 0);
@@ -232,8 +232,8 @@ impl<'a> ProgramGenerator<'a> {
         }
     }
 
-    /// Emits code that records a reverse translation for this socket, from the address in register 8 to the
-    /// one at [`SERVICE_KEY`].
+    /// Emits BPF code that records a reverse NAT entry for this socket, from the backend address in register
+    /// 8 to the original destination at the stack offset [`SERVICE_KEY`].
     fn record_reverse_nat(&self, draft: &mut Assembler) {
         self.reverse_nat_key(draft);
         draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
@@ -243,7 +243,7 @@ impl<'a> ProgramGenerator<'a> {
         draft.add(CALL, 0, 0, 0, MAP_UPDATE);
     }
 
-    /// Emits code that rewrites the source of a reply to the address that the socket originally sent to.
+    /// Emits BPF code that rewrites the source of a reply to the address that the socket originally sent to.
     fn apply_reverse_nat(&self, draft: &mut Assembler, address: i16) {
         draft.add(MOVE, 8, 7, 0, 0);
         self.reverse_nat_key(draft);
@@ -254,8 +254,8 @@ impl<'a> ProgramGenerator<'a> {
         draft.add(STORE, 6, 1, address, 0);
     }
 
-    /// Emits code that builds the reverse NAT key on the stack: socket cookie, task address (register 8) and
-    /// port.
+    /// Emits BPF code that builds the key of the reverse NAT map on the stack: socket cookie, task address
+    /// (register 8) and port.
     fn reverse_nat_key(&self, draft: &mut Assembler) {
         draft.add(MOVE, 1, 6, 0, 0);
         draft.add(CALL, 0, 0, 0, SOCKET_COOKIE);

@@ -1,4 +1,5 @@
-//! Runs one container without an agent; the tests re-exec it as their shim.
+//! Runs one container without a node agent. The tests also use this binary as their containers' shim (parent
+//! process).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -28,7 +29,8 @@ fn usage() -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Runs the bundle's container until it exits and returns the exit code. Its state is kept for inspection.
+/// Runs the container specified in the JSON file `bundle` until it exits, and returns the exit code. Its
+/// state is kept for inspection.
 fn run_to_completion(containers: &str, run: &str, bundle: &str) -> Result<i32, Box<dyn std::error::Error>> {
     let bundle: Bundle = serde_json::from_slice(&std::fs::read(bundle)?)?;
     let container = Runtime::new(PathBuf::from(containers), PathBuf::from(run))?.create(&bundle)?;

@@ -45,13 +45,13 @@ pub enum CgroupError {
     /// Current memory usage exceeds the requested limit.
     #[error("the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB")]
     InUse { used_mib: u64, wanted_mib: u64 },
-    /// The freeze timed out, usually because a process is blocked on a disk or a network filesystem.
+    /// Freezing the cgroup timed out, usually because a process is blocked on a disk or a network filesystem.
     #[error("cgroup {path} did not freeze within {seconds} s", seconds = CGROUP_TIMEOUT.as_secs())]
     NotFrozen { path: PathBuf },
     #[error("failed to remove cgroup {path}")]
     Remove {
         path: PathBuf,
-        /// The error from the last attempt.
+        /// The error from the last attempt to remove the cgroup.
         #[source]
         cause: io::Error,
     },
@@ -240,7 +240,7 @@ fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
     Ok(text.lines().any(|l| l == line))
 }
 
-/// Writes a control file. Returns `false` if the file or its cgroup does not exist.
+/// Writes a cgroup control file. Returns `false` if the file or its cgroup does not exist.
 pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupError> {
     match fs::write(path, value) {
         Ok(()) => Ok(true),
@@ -249,7 +249,7 @@ pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupErr
     }
 }
 
-/// Reads a control file. Returns an empty string if the file or its cgroup does not exist.
+/// Reads a cgroup control file. Returns an empty string if the file or its cgroup does not exist.
 pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(text),

@@ -1,5 +1,5 @@
-//! Device cgroup allowlist: containers can open only safe devices, even if they obtain a node for another
-//! device.
+//! Device cgroup allowlist: containers can open only safe devices, even if they obtain a device node for
+//! another device.
 //!
 //! `mknod` stays allowed: a user namespace forbids it anyway, and overlayfs needs it to create whiteouts.
 

@@ -33,7 +33,7 @@ impl Cgroup {
     }
 }
 
-/// Returns each control file with the value to write after the device number.
+/// Returns each cgroup I/O limit file with the value to write to it after the device number.
 fn writes(version: CgroupVersion, IoRates { bytes, requests }: IoRates) -> Vec<(String, String)> {
     let all = [
         ("read_bps", "rbps", bytes[0]),

@@ -20,7 +20,7 @@ const AGENT_LEAF: &str = "dray-agent";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CgroupRoot {
     root: Cgroup,
-    /// The caller's own cgroup, an ancestor of `root`.
+    /// The calling process's own cgroup, an ancestor of the containers' parent cgroup.
     own: Cgroup,
 }
 
@@ -37,7 +37,7 @@ pub enum LayoutError {
     NoFreezer,
     #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
     BadPath { path: PathBuf },
-    /// Creating a directory or writing a control file failed.
+    /// Creating a cgroup directory or writing a cgroup control file failed.
     #[error("failed to write {path}")]
     Write {
         path: PathBuf,
@@ -152,7 +152,8 @@ fn move_to_leaf(own: &Hierarchy) -> Result<(), LayoutError> {
     write(leaf.join("cgroup.procs"), "0")
 }
 
-/// Enables the `wanted` controllers in every cgroup from `own` down to `root`.
+/// Enables the `wanted` controllers in every cgroup from this process's (`own`) down to the containers'
+/// parent (`root`).
 fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), LayoutError> {
     let mut downwards: Vec<&Path> =
         root.dir.ancestors().take_while(|dir| dir.starts_with(&own.dir)).collect();
@@ -166,7 +167,8 @@ fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), Layou
     })
 }
 
-/// Reads the controllers available in the v2 hierarchy at `mount_point`. The others may be bound to v1.
+/// Reads the controllers available in the cgroup v2 hierarchy at `mount_point`. The others may be bound to
+/// v1.
 fn offered_by_v2(mount_point: &Path) -> String {
     fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default()
 }
@@ -198,7 +200,8 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
     Cgroup { hierarchies }
 }
 
-/// Assigns each controller to a single hierarchy, preferring v2. Device control is always available on v2.
+/// Assigns each cgroup controller to a single hierarchy, preferring v2. Device control is always available on
+/// v2.
 fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
@@ -223,10 +226,10 @@ fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
 
 struct CgroupMount<'a> {
     version: CgroupVersion,
-    /// The part of the hierarchy that is mounted.
+    /// The directory of the cgroup hierarchy that is the root of this mount.
     root: PathBuf,
     point: PathBuf,
-    /// The superblock options. On v1 they include the controller names.
+    /// The mount's superblock options. On cgroup v1 they include the controller names.
     options: Vec<&'a str>,
 }
 
@@ -280,8 +283,8 @@ fn v1_controllers(options: &[&str]) -> Vec<Controller> {
     options.iter().filter_map(|option| v1_controller(option)).collect()
 }
 
-/// Maps v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes CPU
-/// accounting.
+/// Maps cgroup v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes
+/// CPU accounting.
 fn parse_v2_controllers(offered: &str) -> Vec<Controller> {
     let mut purposes = vec![Controller::Freezer];
     for name in offered.split_whitespace() {

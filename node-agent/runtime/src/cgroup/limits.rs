@@ -23,7 +23,7 @@ const NO_LIMIT: i64 = -1;
 /// Minimum CPU quota that the kernel accepts, in microseconds.
 const QUOTA_MIN_US: u64 = 1_000;
 
-/// Shortest period that [`CpuQuota::from_millis`] chooses, in microseconds.
+/// Shortest CPU quota period that [`CpuQuota::from_millis`] chooses, in microseconds.
 const PERIOD_MIN_US: u64 = 20_000;
 
 /// Maximum CPU period that the kernel accepts, in microseconds.
@@ -44,7 +44,7 @@ pub enum CpuClass {
 pub struct CgroupLimits {
     /// Relative weight under CPU contention. 1024 corresponds to a request of one CPU.
     pub cpu_shares: Option<u64>,
-    /// CPU time per period, microseconds.
+    /// CPU time that the container may use per quota period, in microseconds.
     pub cpu_quota_us: Option<u64>,
     /// CPU quota period, in microseconds.
     pub cpu_period_us: Option<u64>,
@@ -81,8 +81,8 @@ impl From<&LinuxResources> for CgroupLimits {
 }
 
 impl CpuQuota {
-    /// Creates a quota from millicores, using the shortest period that the minimum quota allows, to keep
-    /// throttling pauses short.
+    /// Creates a CPU quota from millicores, using the shortest period that the kernel's minimum quota allows,
+    /// to keep throttling pauses short.
     #[must_use]
     pub fn from_millis(cpu_millis: u64) -> Self {
         let quota_us = (cpu_millis * PERIOD_MIN_US / 1000).max(QUOTA_MIN_US);
@@ -90,7 +90,7 @@ impl CpuQuota {
         Self { quota_us: Some(quota_us), period_us }
     }
 
-    /// Returns the quota in millicores, or `None` if unlimited.
+    /// Returns the CPU quota in millicores, or `None` if unlimited.
     #[must_use]
     pub fn cpu_millis(&self) -> Option<u64> {
         self.quota_us.map(|quota| quota * 1000 / self.period_us.max(1))
@@ -98,8 +98,8 @@ impl CpuQuota {
 }
 
 impl Cgroup {
-    /// Applies the limits that are set and leaves the others unchanged. Idempotent, and works on a running
-    /// container.
+    /// Applies the resource limits that are set to the cgroup, and leaves the others unchanged. Idempotent,
+    /// and works on a running container.
     pub fn apply_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
         if let Some(shares) = limits.cpu_shares {
             self.set_cpu_shares(shares)?;
@@ -122,7 +122,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Replaces all limits of a running container. Unset limits revert to their defaults.
+    /// Replaces all CPU, memory and PID limits of a running container. Unset limits revert to their defaults.
     ///
     /// # Errors
     /// Fails if a control file cannot be written, or if current memory usage exceeds the new limit.

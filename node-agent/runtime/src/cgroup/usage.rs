@@ -29,7 +29,8 @@ pub struct CgroupUsage {
     pub pids: u64,
     /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
-    /// Disk I/O. `None` without the v2 `io` controller, because v1 `blkio` counts nothing (as of Linux 6.18).
+    /// Disk I/O of the container. `None` without the cgroup v2 `io` controller, because v1 `blkio` counts
+    /// nothing (as of Linux 6.18).
     pub io: Option<IoUsage>,
     /// Pressure stall information (PSI). `None` if no v2 hierarchy is mounted or the kernel has PSI disabled.
     pub pressure: Option<Pressure>,
@@ -94,8 +95,8 @@ impl Cgroup {
     /// Whether the container has hit its own memory limit. If not, any OOM kill was caused by the node's
     /// limit.
     pub fn has_reached_memory_limit(&self) -> Result<bool, CgroupError> {
-        /// Tolerance below the limit: the kernel charges in batches and fails an allocation that exceeds the
-        /// remainder.
+        /// How far below the memory limit peak usage may be and still count as having reached it. The kernel
+        /// charges memory in batches, so an allocation can fail before the limit is used up.
         const SLACK_BYTES: u64 = 2 << 20;
         let Some(Hierarchy { version, dir, .. }) = self.hierarchy(Controller::Memory) else {
             return Ok(false);
@@ -110,7 +111,8 @@ impl Cgroup {
         })
     }
 
-    /// Reads the PSI files, which the v2 hierarchy provides even if all controllers are on v1.
+    /// Reads the cgroup's pressure stall (PSI) files, which the v2 hierarchy provides even if all controllers
+    /// are on v1.
     fn pressure(&self) -> Result<Option<Pressure>, CgroupError> {
         let Some(tree) = self.hierarchies.iter().find(|hierarchy| hierarchy.version == CgroupVersion::V2)
         else {

@@ -17,7 +17,8 @@ use crate::state::{ContainerPhase, RestoreHook, ShimState};
 use super::events::ContainerEvents;
 use crate::pidfd::ProcessHandle;
 
-/// Timeout for a shim's reply. The slowest request, a freeze, times out after 5 s.
+/// Timeout for a reply from a container's shim. The slowest request, freezing the container, times out after
+/// 5 s.
 const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to a container's shim. Each request opens its own connection, so the handle can be shared between
@@ -29,12 +30,14 @@ pub struct Container {
     run_dir: PathBuf,
 }
 
-/// The stdio streams of a container's init process. Both descriptors are non-blocking.
+/// The stdio streams of a container's init process. Both file descriptors are non-blocking.
 #[derive(Debug)]
 pub struct Attachment {
-    /// The container's output. Each read returns one packet for [`crate::AttachPacket::parse`].
+    /// A socket that carries the container's output. Each read returns one packet, which
+    /// [`crate::AttachPacket::parse`] decodes.
     pub output: OwnedFd,
-    /// The container's PTY master, or the pipe to its stdin. Only the shim may read from this descriptor.
+    /// The container's PTY master, or the pipe to its stdin. Only the container's shim may read from this
+    /// descriptor.
     pub input: Option<OwnedFd>,
 }
 
@@ -48,7 +51,7 @@ impl Container {
         &self.instance
     }
 
-    /// Queries the shim for the container's state.
+    /// Queries the container's shim for the container's state.
     ///
     /// # Errors
     /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond ([`RequestError::Transport`]).
@@ -56,13 +59,13 @@ impl Container {
         self.request(&ShimRequest::Status)
     }
 
-    /// Opens the container's init process. `None` if it does not exist yet or has exited.
+    /// Opens a handle to the container's init process. `None` if it does not exist yet or has exited.
     pub fn init(&self) -> Result<Option<ProcessHandle>, RequestError> {
         let init = self.status()?.init;
         init.map_or(Ok(None), ProcessHandle::open).map_err(|cause| self.transport_error(cause))
     }
 
-    /// Opens the shim process, for example to wait for it to exit.
+    /// Opens a handle to the container's shim process, for example to wait for it to exit.
     pub fn shim(&self) -> Result<Option<ProcessHandle>, RequestError> {
         ProcessHandle::open(self.status()?.shim).map_err(|cause| self.transport_error(cause))
     }
@@ -89,9 +92,9 @@ impl Container {
         self.request(&ShimRequest::KillAll)
     }
 
-    /// Hands control of the freezer to the caller until [`Container::resume`], which a restarted agent may
-    /// also call. Meanwhile the shim still freezes the container on lease expiry, but does not thaw it on
-    /// renewal. Call this before a dump.
+    /// Hands control of the container's cgroup freezer to the caller until [`Container::resume`], which a
+    /// restarted agent may also call. Meanwhile the container's shim still freezes it when its lease (this
+    /// node's right to run it) expires, but does not thaw it on renewal. Call this before a CRIU dump.
     pub fn hold(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Hold)
     }
@@ -105,8 +108,8 @@ impl Container {
         self.request(&ShimRequest::Pause)
     }
 
-    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease has
-    /// expired.
+    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease (this
+    /// node's right to run it) has expired.
     pub fn resume(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Resume)
     }
@@ -121,15 +124,17 @@ impl Container {
         self.request(&ShimRequest::FlushOutput)
     }
 
-    /// Sets the container's lease to expire at `until_ms` on the [`crate::boot_ms`] clock. The shim freezes
-    /// the container at that time unless the lease is renewed. `None` means no expiry.
+    /// Sets the container's lease (this node's right to run it) to expire at `until_ms`, in milliseconds
+    /// since boot ([`dray_linux::clock::boot_ms`]). The container's shim freezes it at that time unless the
+    /// lease is renewed. `None` means no expiry.
     ///
     /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot extend it.
     pub fn lease(&self, until_ms: Option<u64>) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Lease { until_ms })
     }
 
-    /// Starts a restore and returns immediately. [`Container::events`] reports its hooks and its result.
+    /// Starts restoring the container with CRIU and returns immediately. [`Container::events`] reports the
+    /// hooks at which CRIU waits, and the result.
     ///
     /// # Errors
     /// The shim rejects the request unless the container was created by [`super::Runtime::prepare_restore`].
@@ -139,15 +144,15 @@ impl Container {
 
     /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images. The
     /// container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
-    /// [`crate::ShimEvent::Filled`] reports completion.
+    /// [`crate::ShimEvent::PagesLoaded`] reports completion.
     pub fn restore_with(&self, memory: SealedStore) -> Result<ShimState, RequestError> {
         let fds = memory.into_fds();
         let fds: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
         self.request_with(&ShimRequest::Restore, &fds)
     }
 
-    /// Opens a connection on which the container's pager requests pages missing from the store passed to
-    /// [`Container::restore_with`]. Closes any previous connection.
+    /// Opens a connection on which the container's pager (userfaultfd handler) requests the memory pages that
+    /// were not among those passed to [`Container::restore_with`]. Closes any previous connection.
     ///
     /// # Errors
     /// The shim rejects the request if the container has no missing pages.
@@ -156,8 +161,8 @@ impl Container {
         Ok(PagerConnection::new(channel.into_fd()))
     }
 
-    /// Replies to the hook at which CRIU is waiting. If `proceed` is set the restore continues, otherwise it
-    /// is aborted and cleaned up.
+    /// Replies to the hook at which a CRIU restore is waiting. If `proceed` is set the restore continues,
+    /// otherwise it is aborted and cleaned up.
     ///
     /// # Errors
     /// The shim rejects the request if CRIU is not waiting at `hook`.
@@ -165,7 +170,7 @@ impl Container {
         self.request(&ShimRequest::HookReply { hook, proceed })
     }
 
-    /// Shuts down the shim, keeping the container's persisted state and logs.
+    /// Shuts down the container's shim, keeping the container's persisted state and logs.
     ///
     /// # Errors
     /// The shim rejects the request while the container has a process.
@@ -230,8 +235,9 @@ impl Container {
         }
     }
 
-    /// Connects to the shim. Only a missing socket or a refused connection means that the shim has exited.
-    /// Other errors may be caused by a slow shim or by this process, such as running out of descriptors.
+    /// Connects to the container's shim. Only a missing socket or a refused connection means that the shim
+    /// has exited. Other errors may be caused by a slow shim or by this process, such as running out of file
+    /// descriptors.
     fn connect(&self) -> Result<Channel, RequestError> {
         Channel::connect(&self.run_dir, SHIM_REPLY_TIMEOUT).map_err(|cause| match cause.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {

@@ -15,7 +15,7 @@ use crate::pidfd::ProcessHandle;
 use crate::protocol::ShimRequest;
 use crate::removal::remove_tree;
 
-/// Timeout for an idle shim to exit.
+/// Timeout for a container's shim to exit when the container is deleted.
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from deleting a container. [`Runtime::delete`] can be retried.
@@ -39,7 +39,7 @@ pub enum DeleteError {
 
 impl Runtime {
     /// Kills the container, stops its shim, and removes its cgroup and both its directories, including the
-    /// writable layer, logs and persisted state. Does nothing if the instance does not exist.
+    /// writable layer, logs and persisted state. Does nothing if the container does not exist.
     ///
     /// # Errors
     /// Fails if a resource could not be removed. The call can be retried.
@@ -56,8 +56,8 @@ impl Runtime {
         shim.map_or(Ok(()), |shim| reap(&shim)).map_err(failed)
     }
 
-    /// Requests the shim to kill its container and exit. An unresponsive shim is killed, which also kills the
-    /// container. Returns the shim process, which is idle but may not have exited yet.
+    /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed, which also
+    /// kills the container. Returns the shim process, which is idle but may not have exited yet.
     fn stop_shim(&self, instance: &InstanceId) -> io::Result<Option<ProcessHandle>> {
         let container =
             Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance));

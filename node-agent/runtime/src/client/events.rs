@@ -33,7 +33,7 @@ impl ContainerEvents {
         Self { channel }
     }
 
-    /// Waits for the next event. Returns `None` once the shim has exited.
+    /// Waits for the container's next lifecycle event. Returns `None` once the container's shim has exited.
     #[expect(clippy::should_implement_trait, reason = "unlike Iterator::next, this blocks and can fail")]
     pub fn next(&mut self) -> io::Result<Option<ShimEvent>> {
         self.channel.receive()

@@ -33,10 +33,10 @@ use crate::sys::{
 use crate::terminal::open_terminal;
 use container_checkpoint::{Freezer, chain};
 
-/// Timeout for a killed command to exit.
+/// Timeout for an exec command to exit after it has been killed.
 const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
-/// An error in the exec helper that prevents the command from running.
+/// An error in the exec helper process that prevents a command from running in a container.
 #[derive(Debug, Error)]
 enum HelperError {
     #[error("failed to {step}")]
@@ -78,7 +78,8 @@ impl From<HelperError> for Refusal {
     }
 }
 
-/// Entry point of the exec helper. Its stdin is the control socket to the caller.
+/// Entry point of the helper process that runs a command in a container. Its stdin is the control socket to
+/// the caller.
 pub(crate) fn run() -> ExitCode {
     let Ok(control) = take_stdin().map(Channel::new) else { return ExitCode::FAILURE };
     let (job, fds) = match control.receive_with::<HelperRequest>() {
@@ -94,22 +95,22 @@ pub(crate) fn run() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// A message from the forked child to the exec helper.
+/// A message to the exec helper process from the child that it forked into the container.
 #[derive(Debug, Serialize, Deserialize)]
 enum ChildMessage {
-    /// Carries the PTY master.
+    /// The command's terminal is set up. The message carries the PTY master's file descriptor.
     Terminal,
-    /// The child failed to execute the command.
+    /// The forked child failed to execute the command in the container.
     Failed { refusal: Refusal },
 }
 
-/// The running command, which is a session leader.
+/// A command that exec started in a container. It is a session leader.
 struct RunningCommand {
     pid: Pid,
     fd: OwnedFd,
 }
 
-/// Everything needed to fork and execute the command.
+/// Everything needed to fork and execute a command in a running container.
 struct Launcher<'a> {
     bundle: Bundle,
     init: ProcessHandle,
@@ -238,7 +239,7 @@ fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()
     Ok(dup2_stderr(stderr)?)
 }
 
-/// Reads the child's messages until it execs, which closes the channel. Also returns if the caller
+/// Reads the forked child's messages until it execs, which closes its socket. Also returns if the caller
 /// disconnects, because the container can SIGSTOP the child before the exec.
 fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
     let mut master = None;

@@ -72,7 +72,8 @@ pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMo
     Ok(masked)
 }
 
-/// Performs one mount step under `root`. `mounts` yields the remaining detached mounts.
+/// Creates or attaches one of the container's mounts under `root`. `mounts` yields the remaining detached
+/// mounts.
 fn apply_mount_step<'a>(
     root: BorrowedFd<'_>,
     step: &MountStep,
@@ -122,7 +123,7 @@ fn kind_of(mount: &OwnedFd) -> io::Result<MountPointKind> {
     Ok(if is_dir { MountPointKind::Directory } else { MountPointKind::File })
 }
 
-/// Attaches a detached mount at `path` relative to `place`, or at `place` itself if `path` is empty.
+/// Attaches a detached mount at `path` relative to `target`, or at `target` itself if `path` is empty.
 fn attach(mount: BorrowedFd<'_>, path: &str, target: BorrowedFd<'_>) -> io::Result<()> {
     let to_place =
         if path.is_empty() { MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH } else { MoveMountFlags::empty() };
@@ -161,7 +162,8 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError
     write().map_err(failed("write", &file.path))
 }
 
-/// Creates the working directory if the image lacks it. It is owned by root, as in Docker.
+/// Creates the container's working directory if the container image lacks it. It is owned by root, as in
+/// Docker.
 fn ensure_working_directory(root: BorrowedFd<'_>, bundle: &Bundle) {
     if let Some(process) = bundle.spec.process() {
         // A failure is reported later, when changing into the directory fails.

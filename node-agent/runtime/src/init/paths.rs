@@ -15,13 +15,13 @@ pub(super) enum MountPointKind {
     File,
 }
 
-/// How symlinks in the image are handled during path resolution.
+/// How symlinks in the container image are handled during path resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SymlinkPolicy {
-    /// Symlinks are followed, confined to the root.
+    /// Symlinks are followed, but can't lead out of the container's root filesystem.
     Followed,
-    /// Symlinks are rejected. Used for mounts that must be at the exact path, because applications trust
-    /// them.
+    /// Symlinks are rejected. Used for mounts such as `/proc` and `/dev`, which must be at the exact path
+    /// because applications trust their contents.
     Refused,
 }
 

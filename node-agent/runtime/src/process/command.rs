@@ -26,7 +26,7 @@ pub(crate) enum CommandError {
 }
 
 impl CommandError {
-    /// The exit code a shell would give.
+    /// The exit code that a shell would give for this failure to run a command.
     pub(crate) fn exit_code(&self) -> i32 {
         match self {
             Self::NotFound(_) | Self::Interpreter { .. } => 127,
@@ -36,7 +36,8 @@ impl CommandError {
     }
 }
 
-/// Resolves `args[0]` to an executable in the caller's root. Relative paths start at `directory`.
+/// Resolves `args[0]` to an executable under the calling process's root directory. Relative paths start at
+/// `directory`.
 pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<CString, CommandError> {
     let name = args.first().filter(|name| !name.is_empty()).ok_or(CommandError::Empty)?;
     let mut seen_unexecutable = false;

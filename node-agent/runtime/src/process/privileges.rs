@@ -61,8 +61,8 @@ impl CapabilitySets {
         Ok(())
     }
 
-    /// Applies the effective, permitted, inheritable and ambient sets. Effective goes first, because it must
-    /// stay a subset of permitted.
+    /// Applies the effective, permitted, inheritable and ambient capability sets. Effective goes first,
+    /// because it must stay a subset of permitted.
     pub(super) fn apply_non_bounding(&self) -> io::Result<()> {
         let effective: CapsHashSet = self.effective.intersection(&self.permitted).copied().collect();
         caps::set(None, CapSet::Effective, &effective).map_err(other)?;

@@ -19,7 +19,7 @@ pub(crate) struct Identity {
     pub home: Option<String>,
 }
 
-/// A user or group name that does not exist in the image.
+/// A user or group name that does not exist in the container image.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum UserError {
     #[error("user not found in image: {0} (no such name in /etc/passwd)")]
@@ -36,14 +36,15 @@ pub fn user_ids(user: &str, passwd: &str, group: &str) -> Result<Vec<u32>, UserE
 }
 
 impl Identity {
-    /// Uses the numeric IDs from the OCI spec.
+    /// Uses the numeric UID and GIDs from the OCI spec.
     pub(crate) fn from_spec(user: &oci_spec::runtime::User) -> Self {
         let groups = with_primary(user.gid(), user.additional_gids().clone().unwrap_or_default());
         let home = Passwd::find_uid(&read("/etc/passwd"), user.uid()).map(|entry| entry.home);
         Self { uid: user.uid(), gid: user.gid(), groups, home: home.or_else(|| Some("/".to_owned())) }
     }
 
-    /// Looks up `user` or `user:group`, each a name or a number, in the caller's root.
+    /// Looks up `user` or `user:group`, each a name or a number, in `/etc/passwd` and `/etc/group` under the
+    /// calling process's root directory.
     pub(crate) fn look_up(text: &str) -> Result<Self, UserError> {
         resolve(text, &read("/etc/passwd"), &read("/etc/group"))
     }

@@ -21,7 +21,7 @@ use thiserror::Error;
 
 use crate::sys::install_seccomp_filter;
 
-/// The name of the filter for rseq(2).
+/// The name of the seccomp filter that blocks rseq(2).
 const NO_RSEQ: &str = "no rseq";
 
 /// An error from compiling or installing seccomp rules.
@@ -57,7 +57,7 @@ impl SeccompFilters {
         Ok(Self { no_rseq: compiled.remove(NO_RSEQ), programs: compiled.into_values().collect() })
     }
 
-    /// Serializes each filter that a restored process must have as an array of `struct sock_filter`.
+    /// Serializes each seccomp filter that a restored process must have as an array of `struct sock_filter`.
     pub(crate) fn to_bytes(&self) -> Vec<Vec<u8>> {
         let bytes = |step: &seccompiler::sock_filter| {
             step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
@@ -65,7 +65,7 @@ impl SeccompFilters {
         self.programs.iter().map(|program| program.iter().flat_map(bytes).collect()).collect()
     }
 
-    /// Irreversibly installs the filters for this process and its children.
+    /// Irreversibly installs the seccomp filters for this process and its children.
     pub(crate) fn install(&self) -> Result<(), SeccompError> {
         self.programs
             .iter()
@@ -74,7 +74,7 @@ impl SeccompFilters {
     }
 }
 
-/// Builds the filters in `seccompiler`'s JSON format, keyed by name.
+/// Builds the seccomp filters in `seccompiler`'s JSON format, keyed by name.
 fn filters(spec: &LinuxSeccomp) -> Result<Value, SeccompError> {
     let default = action(spec.default_action(), spec.default_errno_ret())?;
     let syscalls = spec.syscalls().as_deref().unwrap_or_default();
@@ -113,9 +113,9 @@ fn rules(syscall: &LinuxSyscall) -> impl Iterator<Item = Value> + '_ {
     })
 }
 
-/// Converts one argument comparison. Only the lower 32 bits are compared, as the kernel does for all
-/// arguments in the default profile (`int` values and `clone` flags). A 64-bit comparison could be bypassed
-/// by setting upper bits that the kernel ignores.
+/// Converts a seccomp rule's comparison of one syscall argument to `seccompiler`'s JSON. Only the lower 32
+/// bits are compared, as the kernel does for all arguments in the default profile (`int` values and `clone`
+/// flags). A 64-bit comparison could be bypassed by setting upper bits that the kernel ignores.
 fn condition(arg: &LinuxSeccompArg) -> Value {
     let (op, value) = match arg.op() {
         LinuxSeccompOperator::ScmpCmpNe => (json!("ne"), arg.value()),

@@ -132,7 +132,7 @@ fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     values.iter().map(equals).chain([other]).collect()
 }
 
-/// Builds the condition that the first argument is none of `values`.
+/// Builds the seccomp condition that a syscall's first argument is none of `values`.
 fn none_of(values: &[u32]) -> Vec<LinuxSeccompArg> {
     values.iter().map(|value| arg(0, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
 }

@@ -13,7 +13,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 /// Maximum output buffered for one attached client.
 const BACKLOG_BYTES: usize = 4 << 20;
 
-/// A packet that the shim sends to an attached client.
+/// A packet that a container's shim sends to a client that is attached to the container's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachPacket<'a> {
     /// A chunk of stdout or terminal output.
@@ -82,7 +82,7 @@ impl AttachedClients {
         });
     }
 
-    /// Sends the exit code to all clients, even those whose backlog is full.
+    /// Sends the container's exit code to all attached clients, even those whose send buffer is full.
     pub(super) fn broadcast_exit(&mut self, code: i32) {
         self.0.iter().for_each(|listener| drop(set_backlog(&listener.socket, 2 * BACKLOG_BYTES)));
         self.broadcast(AttachPacket::Exited(code));

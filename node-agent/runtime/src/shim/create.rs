@@ -23,25 +23,27 @@ use crate::state::ExternalMount;
 use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
 
-/// Timeout for each setup step of init, which reads image files from a possibly slow disk.
+/// Timeout for each setup step of a container's init process, which reads the container image's files from a
+/// possibly slow disk.
 const INIT_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An init process that is set up and waiting for the start request.
+/// A container's init process that is set up and waiting for the request to start.
 #[derive(Debug)]
 pub(super) struct CreatedInit {
     pub pid: i32,
     pub pidfd: OwnedFd,
     pub gate: StartGate,
     pub externals: Vec<ExternalMount>,
-    /// The master of init's PTY, if it has one.
+    /// The master side of the container's PTY, if it has a terminal.
     pub terminal: Option<OwnedFd>,
 }
 
-/// Blocks init until opened. Dropping the gate without opening it makes init exit.
+/// Keeps a container's init process from executing its command until the gate is opened. Dropping the gate
+/// without opening it makes init exit.
 #[derive(Debug)]
 pub(super) struct StartGate(Channel);
 
-/// An error from creating a container in the shim.
+/// An error from creating a container in its shim (parent process).
 #[derive(Debug, Error)]
 pub(super) enum CreateError {
     #[error(transparent)]
@@ -124,8 +126,8 @@ fn fork_init(
     }
 }
 
-/// Drives init through its setup until it waits for the start request. Returns the external mounts and the
-/// PTY master, if any.
+/// Drives the container's init process through its setup until it waits for the start request. Returns the
+/// mounts that CRIU must treat as external, and the PTY master, if any.
 fn set_up_init(
     bundle: &Bundle,
     pid: i32,
@@ -167,7 +169,8 @@ fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
     }
 }
 
-/// Lists the external mounts among `steps`. Masked paths are added later, after init has inspected `/proc`.
+/// Lists the mounts among `steps` that CRIU must treat as external (supplied by the host). Masked paths are
+/// added later, after the container's init process has inspected `/proc`.
 fn externals(steps: &[MountStep]) -> Vec<ExternalMount> {
     let external = |step: &MountStep| match step.action {
         MountAction::Attach(backing) => {

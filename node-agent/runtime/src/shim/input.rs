@@ -16,16 +16,18 @@ use super::output::set_pipe_owner;
 #[derive(Debug)]
 pub(super) struct StdinPipe {
     reader: OwnedFd,
-    /// The non-blocking write end.
+    /// The non-blocking write end of the container's stdin pipe.
     writer: File,
-    /// The file that holds unread input during a migration.
+    /// The file that holds the container's unread stdin data during a migration.
     unread: PathBuf,
-    /// Whether this shim wrote the `unread` file, in which case the pipe still contains the same bytes.
+    /// Whether this shim wrote the `unread` file (as the migration's source), in which case the stdin pipe
+    /// still contains the same bytes.
     is_source: bool,
 }
 
 impl StdinPipe {
-    /// Creates the pipe. Also returns the container's end, which is owned by `owner`.
+    /// Creates the container's stdin pipe. Also returns the container's end, which is owned by the UID
+    /// `owner`.
     pub(super) fn new(owner: u32, unread: PathBuf) -> io::Result<(Self, OwnedFd)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&writer, true)?;
@@ -38,7 +40,8 @@ impl StdinPipe {
         self.writer.as_fd()
     }
 
-    /// Copies the pipe's unread contents to the `unread` file without consuming them.
+    /// Copies the stdin data that the container has not read yet to the `unread` file, without removing it
+    /// from the pipe.
     pub(super) fn save_unread(&mut self) -> io::Result<()> {
         self.is_source = true;
         let (copy, into_copy) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -51,7 +54,8 @@ impl StdinPipe {
         }
     }
 
-    /// Refills the pipe with input saved by another shim, and removes the `unread` file.
+    /// Refills the stdin pipe with the unread input that was saved on the migration's source, and removes the
+    /// `unread` file.
     pub(super) fn restore_unread(&mut self) -> io::Result<()> {
         let unread = match fs::read(&self.unread) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),

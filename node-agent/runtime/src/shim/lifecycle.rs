@@ -1,5 +1,5 @@
-//! Container lifecycle in the shim: handling the exit, and freezing on lease expiry or at the agent's
-//! request.
+//! Container lifecycle in the shim (the container's parent process): handling the container's exit, and
+//! freezing it when its lease expires or at the agent's request.
 
 use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
 use dray_linux::clock::unix_ms;
@@ -21,7 +21,8 @@ const EXIT_SYNC_DELAY: Duration = Duration::from_millis(20);
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Shim {
-    /// Reaps init and records the exit. Init's PID namespace is empty by now, so no more output follows.
+    /// Reaps the container's init process and records its exit. Init's PID namespace is empty by now, so no
+    /// more output follows.
     pub(super) fn on_init_exit(&mut self) {
         let Some(init) = self.init.take() else { return };
         self.gate = None;
@@ -36,7 +37,7 @@ impl Shim {
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
     }
 
-    /// Reaps an init that is being killed.
+    /// Reaps the container's init process after it has been sent `SIGKILL`.
     pub(super) fn reap_init(&mut self) {
         if let Some(init) = self.init.take()
             && let Err(errno) = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED)
@@ -50,7 +51,7 @@ impl Shim {
         if let Some(output) = &mut self.output
             && let Err(cause) = output.drain()
         {
-            log_error("failed to write the log", &cause);
+            log_error("failed to write the container's log", &cause);
         }
         if let Some(mut output) = self.output.take() {
             output.listeners.broadcast_exit(code);
@@ -68,8 +69,8 @@ impl Shim {
         self.schedule_sync();
     }
 
-    /// Schedules a sync of the persisted state. It is deferred because a sync takes milliseconds, and the
-    /// agent may delete the container right away.
+    /// Schedules an fsync of the container's state file. It is deferred because it takes milliseconds, and
+    /// the agent may delete the container right away.
     fn schedule_sync(&mut self) {
         self.unsynced = true;
         if let Err(cause) = self.sync.set(Some(EXIT_SYNC_DELAY)) {
@@ -78,12 +79,12 @@ impl Shim {
         }
     }
 
-    /// Syncs the persisted state to disk if a sync is pending.
+    /// Syncs the container's state file to disk if a sync is pending.
     pub(super) fn sync_now(&mut self) {
         if self.unsynced {
             self.unsynced = false;
             if let Err(error) = sync_state(&self.dir) {
-                log_error("failed to sync the state to disk", &error);
+                log_error("failed to sync the container's state file to disk", &error);
             }
         }
         if let Err(cause) = self.sync.set(None) {
@@ -123,7 +124,8 @@ impl Shim {
         frozen
     }
 
-    /// Lifts the fence, and thaws the container unless it is paused or being restored.
+    /// Undoes the fencing that follows a lease expiry: brings the container's network interface back up, and
+    /// thaws the container unless it is paused or being restored.
     pub(super) fn unfence(&mut self) -> Result<(), CgroupError> {
         if !self.state.fenced {
             return Ok(());
@@ -148,7 +150,7 @@ impl Shim {
         }
     }
 
-    /// Hands control of the freezer to the agent.
+    /// Marks the container as paused without freezing it, which leaves the cgroup freezer to the agent.
     pub(super) fn hold(&mut self) {
         self.state.paused = true;
         self.persist_state();
@@ -164,7 +166,7 @@ impl Shim {
     /// Undoes [`Shim::pause`] and [`Shim::flush_output`].
     pub(super) fn resume(&mut self) -> Result<(), CgroupError> {
         if let Err(cause) = self.resume_output() {
-            log_error("failed to reopen the log", &cause);
+            log_error("failed to reopen the container's log", &cause);
         }
         if !self.state.fenced {
             self.bundle.cgroup.thaw()?;

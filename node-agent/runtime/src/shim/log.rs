@@ -56,11 +56,11 @@ pub(super) struct LogWriter {
     limits: LogLimits,
     /// The current log file.
     file: File,
-    /// The starting offset of the current file.
+    /// The offset at which the current log file starts, in the byte stream formed by all log files.
     start_offset: u64,
     written: u64,
     pending: Vec<u8>,
-    /// Whether the last record was a partial line.
+    /// Whether the last log record was a partial line (without a newline).
     within_line: bool,
 }
 
@@ -97,7 +97,7 @@ impl LogWriter {
         self.dir.join(name)
     }
 
-    /// Buffers one record until [`LogWriter::flush`].
+    /// Buffers one log record until [`LogWriter::flush`].
     pub(super) fn push(&mut self, stream: &'static str, text: &[u8], is_partial: bool) -> io::Result<()> {
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let m = str::from_utf8(text).unwrap_or_default();
@@ -118,7 +118,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Writes the buffered records.
+    /// Writes the buffered records to the current log file.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let pending = std::mem::take(&mut self.pending);
         if let Err(cause) = self.file.write_all(&pending) {
@@ -130,7 +130,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Starts a new file and deletes the oldest ones if there are too many.
+    /// Starts a new log file and deletes the oldest ones if there are too many.
     fn rotate(&mut self) -> io::Result<()> {
         let begins = self.start_offset + self.written;
         self.file = open_file(&self.dir, begins)?;

@@ -22,8 +22,8 @@ use super::log::LogWriter;
 /// Maximum text length of a log record. Longer lines are split into several records.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Maximum consecutive reads from one stream before switching to the other. Enough to drain a pipe of default
-/// size.
+/// Maximum consecutive reads from a container's stdout or stderr before switching to the other. Enough to
+/// drain a pipe of default size.
 const CONSECUTIVE_READS_MAX: usize = 8;
 
 /// Epoll flags for the output pipes. Edge-triggered, so that a drained pipe loses its position in the ready
@@ -42,7 +42,7 @@ pub(super) struct ContainerEnds {
 #[derive(Debug)]
 pub(super) struct ContainerIo {
     streams: Vec<Stream>,
-    /// An epoll instance that watches the open streams, keyed by index.
+    /// An epoll instance that watches the container's open output streams, keyed by their index in `streams`.
     epoll_fd: OwnedFd,
     log: LogWriter,
     buffer: Vec<u8>,
@@ -56,7 +56,7 @@ pub(super) struct ContainerIo {
 struct Stream {
     name: &'static str,
     pipe: File,
-    /// The incomplete last line.
+    /// The last line of output, while its newline has not arrived yet.
     partial: Vec<u8>,
     open: bool,
 }
@@ -94,8 +94,8 @@ impl ContainerIo {
         Ok(theirs)
     }
 
-    /// Switches stdout to the PTY master, if there is one. The container must already have opened the
-    /// terminal.
+    /// Reads the container's output from the PTY master instead of the stdout pipe, if there is a PTY. The
+    /// container must already have opened the terminal.
     pub(super) fn read_terminal(&mut self) -> io::Result<()> {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
@@ -165,7 +165,8 @@ impl ContainerIo {
         self.input.as_mut().map_or(Ok(()), StdinPipe::restore_unread)
     }
 
-    /// Returns the indices of the readable streams, in the order in which they became readable.
+    /// Returns the indices of the readable output streams (stdout, stderr), in the order in which they became
+    /// readable.
     fn ready_streams(&self) -> io::Result<Vec<usize>> {
         let mut events = Vec::with_capacity(self.streams.len());
         epoll::wait(&self.epoll_fd, spare_capacity(&mut events), Some(&Timespec::default()))?;
@@ -190,7 +191,7 @@ impl ContainerIo {
         last.transpose().map(drop)
     }
 
-    /// Reads once from a stream and returns the number of bytes read.
+    /// Reads once from the container's stdout or stderr and returns the number of bytes read.
     fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
         // A PTY master returns EIO instead of EOF once all slaves are closed.

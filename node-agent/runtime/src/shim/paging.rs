@@ -1,5 +1,5 @@
-//! Lazy page loading for a restored container. The pager, a fork of the shim, serves its memory from a page
-//! store.
+//! Lazy page loading for a restored container. The pager (userfaultfd handler), a fork of the container's
+//! shim, serves the container's memory from the page store, which holds the memory pages received so far.
 //!
 //! ```text
 //! restore (with descriptors) ─► post-restore hook: pager starts, takes over all memory ─► held, running ─►
@@ -26,30 +26,35 @@ use crate::state::ContainerPhase;
 /// The progress of loading a restored container's memory pages.
 #[derive(Debug, Default)]
 pub(super) struct Paging {
-    /// The page store received with the restore request, until the pager starts.
+    /// The container's memory pages (the page store), passed with the restore request and kept here until the
+    /// pager (userfaultfd handler) starts.
     memory: Option<SealedStore>,
-    /// An agent connection that arrived before the pager started.
+    /// A connection over which the agent supplies missing memory pages, if it arrived before the pager
+    /// (userfaultfd handler) started.
     pending_connection: Option<OwnedFd>,
     pager: Option<Pager>,
-    /// Whether the pager has taken over page faults for all of the container's memory.
+    /// Whether the pager (userfaultfd handler) has taken over page faults for all of the container's memory.
     ready: bool,
-    /// The pager's error message, if it has failed.
+    /// The error message of the pager (userfaultfd handler), if it has failed.
     failed: Option<String>,
 }
 
 impl Paging {
-    /// Stores the page store that `fds` describe. Empty `fds` mean that there is none.
+    /// Keeps the container's received memory pages (the page store), passed as `fds`, for the restore. Empty
+    /// `fds` mean that there is no page store.
     pub(super) fn set_store(&mut self, fds: Vec<OwnedFd>) -> Result<(), UnsealError> {
         self.memory = if fds.is_empty() { None } else { Some(SealedStore::from_fds(fds)?) };
         Ok(())
     }
 
-    /// Whether pages may still be missing, so that an agent connection to supply them is useful.
+    /// Whether the restored container may still lack memory pages, so that a connection over which the agent
+    /// supplies them is useful.
     pub(super) fn accepts_pages(&self) -> bool {
         self.memory.is_some() || self.pager.is_some()
     }
 
-    /// Hands an agent's connection to the pager, or keeps it until the pager starts.
+    /// Hands the connection over which the agent supplies memory pages to the pager (userfaultfd handler), or
+    /// keeps it until the pager starts.
     pub(super) fn supply(&mut self, line: OwnedFd) {
         let Some(pager) = &self.pager else { return self.pending_connection = Some(line) };
         if let Err(cause) = pager.connect(line) {
@@ -57,31 +62,32 @@ impl Paging {
         }
     }
 
-    /// The pager's descriptors for the event loop to poll.
+    /// The file descriptors of the pager (userfaultfd handler) that the shim's event loop must poll.
     pub(super) fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.pager.iter().flat_map(Pager::descriptors)
     }
 
-    /// Whether the pager has failed, which is fatal for the container.
+    /// Whether the pager (userfaultfd handler) has failed, which is fatal for the container.
     pub(super) fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// Takes the pager's error message, if it has failed.
+    /// Takes the error message of the pager (userfaultfd handler), if it has failed.
     pub(super) fn take_error(&mut self) -> Option<String> {
         self.failed.take()
     }
 
-    /// Takes the pager's error as a rejection of the current CRIU hook.
+    /// Takes the error of the pager (userfaultfd handler), if any, as the reason to fail the current CRIU
+    /// hook and so abort the restore.
     pub(super) fn take_hook_error(&mut self) -> Option<HookRefusal> {
         self.take_error().map(HookRefusal::because)
     }
 }
 
 impl Shim {
-    /// Starts the pager, if a page store was provided, and waits until it has taken over the memory of all
-    /// processes, before any of them runs. If `is_compared` is set, waits until all pages are loaded so that
-    /// they can be verified.
+    /// Starts the pager (userfaultfd handler), if the restore came with received memory pages, and waits
+    /// until it handles the page faults of all restored processes, before any of them runs. If `is_compared`
+    /// is set, waits until all pages are loaded so that they can be verified.
     pub(super) fn start_pager(&mut self, is_compared: bool) -> HookResult {
         let Some(memory) = self.paging.memory.take() else { return Ok(()) };
         let pids = self.bundle.cgroup.pids().map_err(|error| HookRefusal::because(chain(&error)))?;
@@ -97,7 +103,7 @@ impl Shim {
         self.paging.take_hook_error().map_or(Ok(()), Err)
     }
 
-    /// Handles a report from the pager.
+    /// Handles a status report (ready, all pages loaded, or failed) from the pager (userfaultfd handler).
     pub(super) fn on_pager(&mut self) {
         match self.paging.pager.as_mut().and_then(Pager::report) {
             None => {}
@@ -119,7 +125,8 @@ impl Shim {
         }
     }
 
-    /// Aborts a restore in progress, or kills a running container, after the pager has failed.
+    /// Aborts a restore in progress, or kills a running container, after its pager (userfaultfd handler) has
+    /// failed.
     fn on_pager_failure(&mut self) {
         match self.state.phase {
             ContainerPhase::Restoring => self.restore_verdict = Some(false),

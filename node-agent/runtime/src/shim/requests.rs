@@ -1,4 +1,4 @@
-//! Handles the agent's requests in the shim.
+//! Handles the node agent's requests in the shim (a container's parent process).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -146,7 +146,7 @@ impl Shim {
     /// Flushes the container's output to the log directory, so that logging can continue on any node.
     fn flush_output(&mut self) -> Result<(), Refusal> {
         if !self.state.paused {
-            let reason = "the container may be running".to_owned();
+            let reason = "the container is not paused, so it may still write output".to_owned();
             return Err(Refusal::Phase { request: "flush output".to_owned(), reason });
         }
         self.output.as_mut().map_or(Ok(()), ContainerIo::save_pending).map_err(refused)
@@ -175,7 +175,7 @@ impl Shim {
         }
     }
 
-    /// Reaps init after a failed start, and records the exit with the error.
+    /// Reaps the container's init process after a failed start, and records the exit with the error.
     fn start_failed(&mut self, error: CreateError) -> Refusal {
         let refusal = Refusal::from(error);
         let code = if let Refusal::Program { code, .. } = &refusal { *code } else { 125 };
@@ -192,7 +192,8 @@ impl Shim {
         send_signal(init.as_fd(), signal).map_err(refused)
     }
 
-    /// Kills init first, which takes down its PID namespace, and then any other process in the cgroup.
+    /// Kills the container's init process first, which takes down its PID namespace, and then any other
+    /// process in its cgroup.
     fn kill_all(&mut self) -> Result<(), Refusal> {
         self.gate = None;
         // Reject the current or next CRIU hook, so that CRIU kills the processes that it has restored.

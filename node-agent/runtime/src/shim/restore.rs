@@ -44,7 +44,8 @@ pub(super) struct PendingRestore {
     images: PathBuf,
 }
 
-/// An error from staging a mount where CRIU expects it.
+/// An error from attaching one of a container's mounts at the staging path from which CRIU bind-mounts it
+/// during a restore.
 #[derive(Debug, Error)]
 #[error("failed to stage a mount at {path} for CRIU")]
 struct StageError {
@@ -77,7 +78,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Enters [`Phase::Restoring`]. The event loop runs the restore after replying to this request.
+    /// Enters [`ContainerPhase::Restoring`]. The shim's event loop runs the CRIU restore after replying to
+    /// this request.
     pub(super) fn start_restore(&mut self, memory: Vec<OwnedFd>) -> Result<(), Refusal> {
         self.require_phase("restore", ContainerPhase::Prepared)?;
         self.resume_output().map_err(refused)?;
@@ -91,7 +93,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Handles the agent's reply to the hook at which CRIU is waiting.
+    /// Handles the agent's answer (proceed or abort) to the restore hook at which CRIU is waiting.
     pub(super) fn on_hook_reply(&mut self, hook: RestoreHook, proceed: bool) -> Result<(), Refusal> {
         if self.state.held != Some(hook) {
             let reason = format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
@@ -300,7 +302,7 @@ fn check_searchable(run_dir: &Path) -> Result<(), StageError> {
     Ok(())
 }
 
-/// Attaches all mounts under `run_dir`, from where CRIU bind-mounts them.
+/// Attaches the container's mounts under `run_dir`, from where CRIU bind-mounts them during the restore.
 fn stage(
     run_dir: &Path,
     steps: MountSteps,
@@ -335,7 +337,8 @@ fn stage(
     Ok(externals)
 }
 
-/// Stages `/dev/null` as a separate mount, because CRIU accepts only mount points.
+/// Attaches the container's `/dev/null` at `at` as a mount of its own, because CRIU accepts only mount points
+/// as sources of external mounts.
 fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, StageError> {
     let failed = |cause: io::Error| StageError { path: at.to_owned(), cause };
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
@@ -344,7 +347,7 @@ fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, StageError> {
     Ok(at.to_owned())
 }
 
-/// Attaches a detached mount at `place` with private propagation, creating the mount point if needed.
+/// Attaches a detached mount at `target` with private propagation, creating the mount point if needed.
 fn attach(mount: &OwnedFd, target: &Path) -> Result<(), StageError> {
     let attach = || {
         let stat = rustix::fs::fstat(mount)?;
@@ -360,7 +363,8 @@ fn attach(mount: &OwnedFd, target: &Path) -> Result<(), StageError> {
     attach().map_err(|cause| StageError { path: target.to_owned(), cause })
 }
 
-/// Creates the staging directories for the volumes. Nothing is mounted on them yet.
+/// Creates the staging directories from which CRIU will bind-mount the container's volumes. Nothing is
+/// mounted on them yet.
 fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<ExternalMount>, StageError> {
     let stage = |(number, path)| {
         let place = volume_staging_path(root, number);
@@ -370,20 +374,21 @@ fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<External
     destinations.into_iter().enumerate().map(stage).collect()
 }
 
-/// Returns a volume's staging path, next to the root under the shared mount.
+/// Returns the staging path from which CRIU bind-mounts a volume: a sibling of the container's `root`, under
+/// the same shared mount.
 fn volume_staging_path(root: &Path, number: usize) -> PathBuf {
     root.with_file_name(format!("volume-{number}"))
 }
 
-/// Attaches the root filesystem and the volumes at their staging paths.
+/// Attaches the container's root filesystem and volumes at the staging paths from which CRIU takes them.
 fn attach_late((overlay, volumes): &(OwnedFd, MountSteps), root: &Path) -> Result<(), StageError> {
     attach(overlay, root)?;
     let mut volumes = volumes.mounts.iter().enumerate();
     volumes.try_for_each(|(number, volume)| attach(volume, &volume_staging_path(root, number)))
 }
 
-/// Creates the root's mount point under a shared mount. CRIU may run in a copy of the shim's mount namespace,
-/// and shared propagation makes later mounts visible there.
+/// Creates the mount point for the container's root filesystem under a shared mount. CRIU may run in a copy
+/// of the shim's mount namespace, and shared propagation makes later mounts visible there.
 fn create_shared_root(run_dir: &Path) -> Result<PathBuf, StageError> {
     let shared = run_dir.join("rootfs");
     let root = shared.join("root");

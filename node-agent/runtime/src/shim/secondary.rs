@@ -40,8 +40,9 @@ impl Shim {
 }
 
 impl MainContainer {
-    /// Like [`clone3`], but forks into the shared namespaces. Joining a user namespace is irreversible, so an
-    /// intermediate process joins them, forks a sibling, reports its PID or a negated errno, and exits.
+    /// Like [`clone3`], but forks into the namespaces shared with the task's main container. Joining a user
+    /// namespace is irreversible, so an intermediate process joins them, forks a sibling, reports its PID or
+    /// a negated errno, and exits.
     pub(super) fn fork(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
         let (mut reader, mut writer) = io::pipe()?;
         let Forked::Parent(_, intermediate) = clone3(&CloneOptions::default())? else {

@@ -35,8 +35,8 @@ impl Timer {
         self.arm(duration, TimerfdTimerFlags::empty())
     }
 
-    /// Arms the timer to fire at an absolute [`boot_ms`] time, immediately if that is in the past. `None`
-    /// disarms it.
+    /// Arms the timer to fire at an absolute time in milliseconds since boot (`CLOCK_BOOTTIME`), immediately
+    /// if that is in the past. `None` disarms it.
     pub(super) fn set_until(&self, boot_ms: Option<u64>) -> io::Result<()> {
         self.arm(boot_ms.map(Duration::from_millis), TimerfdTimerFlags::ABSTIME)
     }

@@ -10,7 +10,8 @@ use dray_model::ids::InstanceId;
 use dray_model::spec::{Container, VolumeMount};
 use std::fs::{self, File};
 
-/// Populates a container's empty volumes from its image. No container of the task may be running.
+/// Populates a container's empty volumes with the files that its container image has at their mount paths. No
+/// container of the task may be running.
 pub(crate) fn fill_volumes(
     machine: &Machine,
     id: &InstanceId,

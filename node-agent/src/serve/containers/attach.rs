@@ -65,7 +65,8 @@ async fn respond(answer: &ResponseSender, message: ResponseMessage) {
     let _ = answer.send(Ok(AttachResponse { message: Some(message) })).await;
 }
 
-/// Forwards the container's output until it exits. Returns the exit code, or `None` if the shim has died.
+/// Forwards the container's output to the attached client until the container exits. Returns the exit code,
+/// or `None` if the container's shim (its parent process) has died.
 async fn pump(output: &AsyncFd<OwnedFd>, answer: &ResponseSender) -> Option<i32> {
     let mut packet = vec![0; AttachPacket::BYTES_MAX];
     loop {

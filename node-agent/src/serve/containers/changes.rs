@@ -1,4 +1,5 @@
-//! Lists the changes in a container's writable layer (`diff`), and creates an image from them (`commit`).
+//! Lists the changes in a container's writable layer (`diff`), and creates a container image from them
+//! (`commit`).
 //!
 //! A committed image inherits nothing from the task's manifest, so no environment variable, secret or not,
 //! ends up in it.

@@ -1,5 +1,5 @@
-//! Streams tar archives between a client and the runtime's copy helper. The agent itself never opens a
-//! container's files.
+//! Copies files into and out of containers, by streaming tar archives between a client and the runtime's copy
+//! helper process. The agent itself never opens a container's files.
 //!
 //! A migration doesn't freeze the helper and could miss its writes, so a copy fails as soon as the task
 //! starts migrating.
@@ -21,10 +21,11 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
-/// Payload size of one streamed archive message, equal to a pipe's capacity.
+/// Payload size of one gRPC message of a streamed tar archive, equal to a pipe's capacity.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Error predicate for a task that migrates or is removed during a copy.
+/// The error text that follows the task's name when the task migrates or is removed while files are copied to
+/// or from it.
 const MIGRATING_MESSAGE: &str =
     "is being migrated or removed; retry the copy once it is running on its new node";
 
@@ -87,7 +88,8 @@ fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> 
     chosen.has_left(assignment) || undecided.any(|migration| migration.task.task == chosen.task.task)
 }
 
-/// Streams data through the copy helper's pipes until it exits.
+/// Streams a tar archive between the client and the helper process that copies a container's files, until the
+/// helper exits.
 async fn drive_helper(
     mut helper: Child,
     upload: Option<Upload>,

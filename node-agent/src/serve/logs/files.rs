@@ -15,7 +15,7 @@ use std::time::UNIX_EPOCH;
 /// with a newline.
 pub(super) type LogEntry = (LogCursor, LogLine);
 
-/// One JSON record of a log file, as written by the shim.
+/// One JSON record of a container's log file, as written by the container's shim.
 #[derive(Deserialize)]
 struct LogRecord {
     t: String,
@@ -43,13 +43,13 @@ impl From<LogRecord> for LogLine {
 /// A reader over all files of one container's log.
 pub(super) struct LogReader {
     dir: PathBuf,
-    /// The file being read. `None` until the first file is opened.
+    /// The log file being read. `None` until the first file is opened.
     file: Option<LogFile>,
 }
 
 impl LogReader {
-    /// Opens a log. Reading resumes after the entry `after` if the log contains it, and otherwise starts at
-    /// the beginning.
+    /// Opens a container's log. Reading resumes after the log entry at `after` if the log contains it, and
+    /// otherwise starts at the beginning.
     pub(super) fn open(dir: &Path, after: Option<LogCursor>) -> Result<LogReader> {
         let dir = dir.to_owned();
         let Some(after) = after else { return Ok(LogReader { dir, file: None }) };
@@ -65,7 +65,7 @@ impl LogReader {
         Ok(LogReader { dir, file: found })
     }
 
-    /// Reads up to `most` entries. A shorter result means that the current end of the log was reached.
+    /// Reads up to `limit` log entries. A shorter result means that the current end of the log was reached.
     pub(super) fn read(&mut self, limit: usize) -> Result<Vec<LogEntry>> {
         let mut pieces = Vec::new();
         loop {
@@ -85,8 +85,8 @@ impl LogReader {
         }
     }
 
-    /// Finds the file after the current one. If the current file is gone, because of log rotation or a
-    /// container restart, returns the first file.
+    /// Finds the log file after the one being read. If that one is gone, because of log rotation or a
+    /// container restart, returns the oldest log file.
     fn next_file(&self) -> Result<Option<(u64, PathBuf)>> {
         let files = log_files(&self.dir)?;
         let current = self.file.as_ref().filter(|file| {
@@ -102,9 +102,9 @@ struct LogFile {
     reader: BufReader<File>,
     inode: u64,
     start_offset: u64,
-    /// Offset of the next line within the whole log.
+    /// Byte offset of the next line within the container's whole log, across rotated files.
     position: u64,
-    /// The start of a line that the shim hasn't finished writing.
+    /// The start of a log line that the container's shim hasn't finished writing.
     partial: Vec<u8>,
 }
 
@@ -125,7 +125,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Reads the next complete record, skipping corrupt ones.
+    /// Reads the next complete record from the log file, skipping corrupt ones.
     fn next(&mut self) -> Result<Option<LogEntry>> {
         loop {
             let read = self.reader.read_until(b'\n', &mut self.partial)?;
@@ -148,7 +148,7 @@ pub(super) mod tests {
     use super::*;
     use std::fs;
 
-    /// Appends lines to the log file that starts at offset `start_offset`. Returns the start offset of the next
+    /// Appends lines to the log file that starts at offset `begins`. Returns the start offset of the next
     /// file.
     pub(crate) fn write(dir: &Path, begins: u64, numbers: std::ops::Range<u64>) -> u64 {
         let path = dir.join(format!("{begins:020}.log"));

@@ -8,17 +8,18 @@ use std::collections::VecDeque;
 /// Maximum number of lines returned for `--tail`.
 const TAIL_LINES_MAX: u64 = 100_000;
 
-/// A filter that is fed all entries of a log in order. Lines are numbered in the order in which they start.
+/// Selects container log lines by `--since` and `--tail`. It is fed all entries of a log in order, and
+/// numbers the lines in the order in which they start.
 #[derive(Default)]
 pub(super) struct LogFilter {
     since_ms: u64,
     /// The `--tail` line count. `None` if not requested, or once the end of the log has been reached.
     tail_lines: Option<u64>,
-    /// Buffered entries that may belong to the tail, with their line numbers.
+    /// Buffered log entries that may be among the last `--tail` lines, with their line numbers.
     tail: VecDeque<(u64, LogEntry)>,
-    /// The number of the next line.
+    /// The line number that the next log line will get.
     next: u64,
-    /// Number of the first selected line. Earlier lines are skipped.
+    /// Number of the first log line that `--since` and `--tail` select. Earlier lines are skipped.
     first: u64,
     /// For stdout and stderr, the number of the line that has started but not ended.
     open: [Option<u64>; 2],
@@ -33,7 +34,8 @@ impl LogFilter {
         }
     }
 
-    /// Feeds one entry to the filter. Returns the entry if it should be sent now.
+    /// Feeds one log entry to the `--since` and `--tail` filter. Returns the entry if it should be sent to
+    /// the client now.
     pub(super) fn pass(&mut self, piece: LogEntry) -> Option<LogEntry> {
         let number = self.number(&piece);
         let Some(most) = self.tail_lines else { return (number >= self.first).then_some(piece) };
@@ -45,8 +47,8 @@ impl LogFilter {
         None
     }
 
-    /// Returns the buffered tail once the end of the log is reached. All lines that start later pass the
-    /// filter.
+    /// Returns the log entries buffered for `--tail`, once the end of the log is reached. Lines that start
+    /// after this call are no longer filtered.
     pub(super) fn take_tail(&mut self) -> Vec<LogEntry> {
         (self.since_ms, self.tail_lines) = (0, None);
         let tail = std::mem::take(&mut self.tail).into_iter();

@@ -15,12 +15,14 @@ pub struct MigrationParams {
     pub downtime_budget_ms: u64,
     /// Maximum time from when the migration leaves the queue until the task is frozen.
     pub timeout_ms: u64,
-    /// What happens when `timeout_ms` expires. The leader enforces this; the agent only uses it to decide how
-    /// hard to push for convergence.
+    /// What happens if pre-copy hasn't converged within `timeout_ms`. The leader enforces this; the source's
+    /// agent only uses it to decide how hard to push for convergence.
     pub on_timeout: OnTimeout,
-    /// Limit on the source's send rate while the task is running.
+    /// Limit on the rate at which the migration's source sends data. Applies only while the task is running,
+    /// not frozen.
     pub bandwidth_bytes_per_s: Option<u64>,
-    /// What both nodes compare before the commit.
+    /// What the migration's source and target compare, to verify the restored task before the migration is
+    /// committed.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
 }
@@ -48,7 +50,7 @@ impl MigrationParams {
 /// The mechanism that tracks the dirty pages of a running task. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TrackingEngine {
-    /// No tracking: all memory is sent while the task is frozen.
+    /// No dirty page tracking: all memory is sent while the task is frozen.
     #[default]
     None,
     /// Tracks dirty pages with the soft-dirty bits in the page tables.
@@ -57,15 +59,16 @@ pub enum TrackingEngine {
     WriteProtect,
 }
 
-/// When the source may freeze the task.
+/// When a migration's source node may freeze the task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FreezeTrigger {
     /// Freeze as soon as pre-copy has converged.
     #[default]
     WhenReady,
-    /// Don't freeze yet: continue pre-copy, report convergence, and wait for the rest of the migration group.
+    /// Don't freeze the task yet: continue pre-copy, report convergence, and wait for the other migrations in
+    /// its group.
     Wait,
-    /// Freeze immediately, however much is left to send.
+    /// Freeze the migrating task immediately, however much is left to send.
     Now,
 }
 

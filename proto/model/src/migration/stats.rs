@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Statistics of a migration. The source's and the target's agent each report a part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationStats {
-    /// The timed steps of both sides, in order.
+    /// The timed steps of the migration's source and target, in order.
     pub steps: Vec<MigrationStep>,
     pub rounds: Vec<PreCopyRound>,
     /// Bytes sent from source to target.
@@ -21,19 +21,19 @@ pub struct MigrationStats {
     pub throttle_percent: u32,
 }
 
-/// Bytes sent from source to target, by kind.
+/// Bytes that a migration has sent from source to target, by kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferBytes {
-    /// Memory pages that Dray copies itself, outside of the CRIU images.
+    /// Bytes of memory pages that Dray copies itself, outside of the CRIU images.
     pub memory: u64,
-    /// Files of the container and its tmpfs mounts.
+    /// Bytes of the container's files, including its tmpfs mounts.
     pub files: u64,
-    /// The CRIU images.
+    /// Bytes of CRIU images.
     pub checkpoint: u64,
 }
 
 impl TransferBytes {
-    /// Total bytes of all kinds.
+    /// Total bytes of memory, files and CRIU images.
     pub fn total(self) -> u64 {
         self.memory.saturating_add(self.files).saturating_add(self.checkpoint)
     }
@@ -52,24 +52,24 @@ impl TransferBytes {
 /// One timed step of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationStep {
-    /// The side that performed the step.
+    /// Whether the migration's source or its target performed the step.
     pub side: Side,
     pub name: String,
-    /// When the step started, in Unix µs on the node's clock.
+    /// When this step of the migration started, in Unix µs on the node's clock.
     pub started_us: u64,
-    /// Duration of the step, in µs.
+    /// Duration of this step of the migration, in µs.
     pub took_us: u64,
 }
 
 /// Statistics of one pre-copy round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreCopyRound {
-    /// The round's number, starting at 1.
+    /// The pre-copy round's number, starting at 1.
     pub number: u32,
     pub sent_bytes: u64,
-    /// Bytes that the task had dirtied again by the end of the round.
+    /// Bytes that the task had dirtied again by the end of the pre-copy round.
     pub dirty_bytes: u64,
-    /// Duration of the round, in µs.
+    /// Duration of the pre-copy round, in µs.
     pub took_us: u64,
 }
 
@@ -79,9 +79,9 @@ pub struct PreCopyRound {
 pub struct TransferStatus {
     /// The current pre-copy round, starting at 1.
     pub round: u32,
-    /// Bytes sent so far.
+    /// Bytes that the migration has sent so far.
     pub sent: TransferBytes,
-    /// Bytes known to be left to send.
+    /// Bytes that the migration is known to have left to send.
     pub remaining_bytes: u64,
     /// The rate at which the task dirties its memory and files.
     pub dirty_bytes_per_s: u64,
@@ -109,7 +109,8 @@ impl MigrationStats {
         self.rounds.truncate(ROUNDS_MAX);
     }
 
-    /// Merges one side's statistics into these, ignoring duplicates. Returns whether anything changed.
+    /// Merges the statistics that a migration's source or target reported into these, ignoring duplicates.
+    /// Returns whether anything changed.
     pub fn merge(&mut self, other: &MigrationStats) -> bool {
         let old = self.clone();
         for step in other.steps.iter().filter(|step| !old.steps.contains(step)) {

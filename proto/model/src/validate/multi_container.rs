@@ -38,7 +38,8 @@ pub(super) fn check_containers(found: &mut Violations, template: &Template) {
     }
 }
 
-/// Sidecars start in the order of the manifest, and the main container starts last.
+/// Validates a container's `dependsOn` list against the start order: sidecars start in manifest order, and
+/// the main container starts last.
 fn check_dependencies(found: &mut Violations, path: &str, template: &Template, index: usize) {
     let (container, main) = (&template.containers[index], &template.container().name);
     for (i, name) in container.depends_on.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Validates placement rules and autoscaling. Rules that depend on the cluster's nodes cause warnings in the
-//! scheduler instead.
+//! Validates a workload's placement rules and autoscaling settings. Problems that depend on the cluster's
+//! current nodes are not checked here; the scheduler warns about them instead.
 
 use super::{REPLICAS_MAX, Violations, check_duration, is_label_key};
 use crate::placement::{Affinity, Autoscaling};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Maximum number of placement rules of one kind. Each rule is evaluated against every node.
 const RULES_MAX: usize = 16;
-/// Maximum length of a selector, in bytes.
+/// Maximum length of a node label selector, in bytes.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
 pub(super) fn check_placement(found: &mut Violations, name: &str, spec: &WorkloadSpec) {

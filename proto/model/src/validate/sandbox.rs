@@ -8,8 +8,8 @@ use crate::spec::Container;
 /// Valid range of `ulimits.nofile`. A migration needs a few free descriptors in each process, and the kernel
 /// allows at most 2^30.
 const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
-/// Minimum I/O limits. Below them, a single request blocks for seconds, during which its process can't be
-/// frozen or killed.
+/// Minimum I/O limits for a container's volumes. Below them, a single I/O request blocks for seconds, during
+/// which its process can't be frozen or killed.
 const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
 const IOPS_MIN: u32 = 10;
 /// Maximum number of tmpfs mounts per container.

@@ -10,7 +10,7 @@ use std::path::Path;
 pub const SECRET_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of keys in a secret.
 const KEYS_MAX: usize = 256;
-/// Maximum number of `files` entries per container. Each entry is a mount.
+/// Maximum number of secret and config mounts (`files` entries) per container.
 const FILES_MAX: usize = 64;
 
 const NAME_RULE: &str = "name must be 1 to 63 characters of a-z, 0-9 and '-'";

@@ -7,8 +7,8 @@ use dray_model::event::EventLevel;
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
 
-/// Aborts a migration and its group unless they are already committed or aborted, and returns whether it did.
-/// The source nodes keep ownership of the tasks.
+/// Aborts a migration, and the others in its migration group, unless they are already committed or aborted.
+/// Returns whether it did. The source nodes keep ownership of the tasks.
 pub(super) fn abort_undecided(state: &mut State, id: MigrationId, failure: &str) -> bool {
     let members = migration_group::members_of(state, id).unwrap_or_default();
     // A group aborts atomically, just as it commits.
@@ -51,7 +51,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     state.event(EventLevel::Warning, format!("migration/{id}"), "Aborted", stays);
 }
 
-/// Aborts the task's undecided migration, if any.
+/// Aborts the task's migration, if it has one that is neither committed nor aborted yet.
 pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
     let fencing = task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
     if let Some(id) = fencing.map(|migration| migration.id) {
@@ -59,7 +59,7 @@ pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
     }
 }
 
-/// Aborts all undecided migrations that satisfy a condition.
+/// Aborts all migrations that satisfy a condition and are neither committed nor aborted yet.
 pub(super) fn abort_where(state: &mut State, failure: &str, condition: impl Fn(&Migration) -> bool) {
     let open = state.migrations().values().filter(|m| m.is_undecided() && condition(m));
     let ids: Vec<MigrationId> = open.map(|m| m.id).collect();

@@ -1,4 +1,4 @@
-//! Balancer configuration and preemption.
+//! Applies the commands that configure automatic load balancing and that preempt lower-priority tasks.
 
 use super::{stale, tasks};
 use crate::command::Preemption;
@@ -36,7 +36,8 @@ pub(super) fn configure(
     Ok(Reply::Done)
 }
 
-/// Stops all preemption victims, or none. The victims are rescheduled wherever there is capacity.
+/// Stops all the tasks chosen for preemption, or none if the plan is outdated. They are rescheduled wherever
+/// there is capacity.
 pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Reply, Refusal> {
     let Preemption { pending, node, victims } = preemption;
     let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);

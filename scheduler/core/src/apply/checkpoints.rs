@@ -1,7 +1,7 @@
 //! Checkpoint lifecycle: creation, completion, failure, restore and deletion.
 //!
-//! While a checkpoint is in progress, its task keeps its node and epoch. A task stop, node loss or node
-//! reboot fails the checkpoint in the same log entry, and migrations are refused.
+//! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node loss or
+//! node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
 
 use super::{tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
@@ -70,7 +70,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest<'_>) -> Resu
     Ok(Reply::Checkpoint { name })
 }
 
-/// Returns the name unless a checkpoint already has it.
+/// Returns the checkpoint name if it is unused, and a refusal otherwise.
 fn check_name_unused(state: &State, name: &CheckpointName) -> Result<CheckpointName, Refusal> {
     match state.checkpoint(name) {
         None => Ok(name.clone()),
@@ -78,7 +78,7 @@ fn check_name_unused(state: &State, name: &CheckpointName) -> Result<CheckpointN
     }
 }
 
-/// Generates an unused checkpoint name from the task id and the log index.
+/// Generates an unused checkpoint name from the task id and the current Raft log index.
 fn generate_name(state: &State, task: &TaskId) -> CheckpointName {
     let mut number = state.applied();
     loop {
@@ -127,8 +127,8 @@ pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &Checkpoi
     }
 }
 
-/// Marks a checkpoint `Ready`. Without `leave_running`, the same entry stops the task, so it never runs past
-/// the checkpointed state.
+/// Marks a checkpoint `Ready`. Without `leave_running`, the same Raft log entry stops the task, so it never
+/// runs past the checkpointed state.
 fn complete(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, stats: CheckpointStats) {
     let (name, task) = (checkpoint.name.clone(), checkpoint.subject.task.clone());
     let (node, leave_running) = (checkpoint.node.clone(), checkpoint.leave_running);
@@ -183,7 +183,7 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
     }
 }
 
-/// Releases checkpoint files from the nodes that no longer need to hold them.
+/// Removes surplus nodes from the holders of each checkpoint file that has more copies than it needs.
 pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
     for (name, holders) in over_replicated(state) {
         if let Some(checkpoint) = state.checkpoint(&name).cloned() {
@@ -193,20 +193,22 @@ pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
     Ok(Reply::Done)
 }
 
-/// Whether a checkpoint report only repeats what the state already records.
+/// Whether a node's report about a checkpoint only repeats what the replicated state already records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &CheckpointReport) -> bool {
     let CheckpointEvent::Held { digest } = &report.event else { return false };
     let checkpoint = state.checkpoint(&report.checkpoint).filter(|c| c.holders.contains(node));
     checkpoint.and_then(|c| c.file.as_ref()).is_some_and(|file| file.digest == *digest)
 }
 
-/// Given a node's complete list of checkpoint files, removes the node as holder of all other checkpoints.
+/// Given a node's complete list of checkpoint files, records that it no longer holds a copy of any other
+/// checkpoint.
 pub(super) fn forget_unreported(state: &mut State, node: &NodeName, reported: &[CheckpointReport]) {
     let gone: Vec<Checkpoint> = unreported(state, node, reported).cloned().collect();
     gone.into_iter().for_each(|checkpoint| remove_holder(state, checkpoint, node));
 }
 
-/// The checkpoints that the state lists as held by a node, but that the node didn't report.
+/// The checkpoints whose files a node holds according to the replicated state, but that the node didn't
+/// report.
 pub(super) fn unreported<'a>(
     state: &'a State,
     node: &'a NodeName,
@@ -217,7 +219,7 @@ pub(super) fn unreported<'a>(
     held.filter(move |c| !named.contains(&c.name))
 }
 
-/// Removes a deleted node as holder of all checkpoint files.
+/// Records that a deleted node no longer holds a copy of any checkpoint file.
 pub(super) fn forget_holder(state: &mut State, node: &Node) {
     let taken = state.checkpoints().values().filter(|c| c.node == node.name && c.needs.is_none());
     for checkpoint in taken.cloned().collect::<Vec<_>>() {

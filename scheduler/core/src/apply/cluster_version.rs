@@ -1,4 +1,5 @@
-//! Changes the cluster version, and the witness nodes that agents query when there is no leader.
+//! Changes the cluster version (the version of the rules that all schedulers follow), and the witness nodes
+//! that agents query before renewing their own leases while there is no Raft leader.
 
 use super::stale;
 use crate::outcome::Reply;
@@ -9,8 +10,8 @@ use crate::witness::WitnessSets;
 use dray_model::ids::NodeName;
 use std::collections::BTreeSet;
 
-/// Raises the cluster version by one. The leader has already checked that all members support the new
-/// version.
+/// Raises the cluster version (the version of the rules that all schedulers follow) by one. The leader has
+/// already checked that all members support the new version.
 pub(super) fn raise(state: &mut State, to: ClusterVersion) -> Result<Reply, Refusal> {
     if to != state.cluster_version().next() {
         return Err(stale(format!("the next cluster version is {to}")));
@@ -37,8 +38,8 @@ pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> Result<Reply,
     Ok(Reply::Done)
 }
 
-/// Makes the cluster's first node its only witness. This is safe because no node can know of another witness
-/// set.
+/// Makes the cluster's first node its only witness (a node that agents query while there is no Raft leader).
+/// This is safe because no node can know of another witness set.
 pub(super) fn init_witnesses(state: &mut State, node: &NodeName) {
     if state.witnesses().current().next().is_none() {
         let (entry, members) = (state.applied(), BTreeSet::from([node.clone()]));

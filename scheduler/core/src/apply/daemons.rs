@@ -1,5 +1,5 @@
 //! Daemon workloads run one task on every eligible node, including nodes that join later. Each eligible node
-//! is assigned one of the workload's slots.
+//! is assigned one of the workload's slots (task ordinals).
 
 use crate::place::{check_affinity, check_selector, check_taints};
 use crate::state::State;
@@ -8,7 +8,8 @@ use dray_model::spec::WorkloadKind;
 use dray_model::{Node, Workload};
 use std::collections::BTreeMap;
 
-/// Recomputes the slot of each eligible node for all daemon workloads. Call after nodes change.
+/// Recomputes the task ordinal (slot) of each eligible node for all daemon workloads. Call after nodes
+/// change.
 pub(super) fn reassign_slots(state: &mut State) {
     let daemons = state.workloads().values().filter(|workload| workload.spec.kind == WorkloadKind::Daemon);
     for daemon in daemons.cloned().collect::<Vec<_>>() {
@@ -19,7 +20,8 @@ pub(super) fn reassign_slots(state: &mut State) {
     }
 }
 
-/// Maps each slot of a daemon workload to its node. A node keeps its slot as long as it is eligible.
+/// Maps each task ordinal (slot) of a daemon workload to its node. A node keeps its slot as long as it is
+/// eligible.
 pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
@@ -50,13 +52,14 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
 
 type DaemonSlots = BTreeMap<u32, NodeName>;
 
-/// The slot of the workload's task on this node, unless the slot has been reassigned to another node.
+/// The ordinal (slot) of the daemon workload's task on this node, unless that ordinal has been reassigned to
+/// another node.
 fn existing_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
     there.find(|task| !seats.contains_key(&task.id.slot)).map(|task| task.id.slot)
 }
 
-/// The first unassigned slot whose volumes, if any, are on this node.
+/// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this node.
 fn free_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let suits = |slot: &u32| {
         let id = TaskId { workload: workload.name.clone(), slot: *slot };

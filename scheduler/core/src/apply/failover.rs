@@ -1,5 +1,5 @@
-//! Promotes a volume replica to primary, when the primary's node is lost or an idle volume group must leave
-//! its node.
+//! Promotes a volume replica to primary, when the primary's node is lost or when a task's unused volumes must
+//! leave their node.
 
 use super::stale;
 use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
@@ -12,7 +12,8 @@ use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Volume, VolumeDir, VolumeId, VolumeReplica};
 
-/// Fails a slot over to its volume replicas automatically, because the primary's node is lost.
+/// Fails a task's volumes over to their replicas automatically, because the node with the primary copies is
+/// lost.
 pub(super) fn fail_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
     if !state.can_fail_over(task) {
         return Err(stale(format!("{task} can fail over to its volume replicas")));
@@ -20,7 +21,7 @@ pub(super) fn fail_over(state: &mut State, task: &TaskId) -> Result<Reply, Refus
     force(state, task)
 }
 
-/// Fails a slot over to its volume replicas regardless of replication lag.
+/// Fails a task's volumes over to their replicas regardless of replication lag.
 pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
     let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
     let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("the task has no volumes".into()))?;
@@ -44,9 +45,9 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> 
     Ok(Reply::Done)
 }
 
-/// Promotes a slot's complete replica to primary, or recreates all its volumes empty if there is none. The
-/// lost node's volumes are kept in case it comes back. `ended_ms` is the latest time at which the task may
-/// have written.
+/// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these are
+/// complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in case it comes
+/// back. `ended_ms` is the latest time at which the task may have written.
 pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let (volumes, lost) = (group.to_vec(), group.first().node.clone());
@@ -77,14 +78,16 @@ pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     }
 }
 
-/// Returns the volume with its part of the group's complete replica as primary, and with no replicas.
+/// Returns the volume's record after a failover: its replica that corresponds to `complete` becomes the
+/// primary, and it has no replicas.
 fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
     let VolumeReplica { node, dir, .. } = counterpart(volume, complete)?.clone();
     let (replica, retired_replica, replication_error, destination) = (None, None, None, None);
     Some(Volume { node, dir, replica, retired_replica, replication_error, destination, ..volume.clone() })
 }
 
-/// Completes the move of an idle volume group by promoting its in-sync replica.
+/// Completes moving a task's volumes to another node while no task uses them, by promoting their in-sync
+/// replicas there.
 pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
@@ -108,8 +111,8 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal
     Ok(Reply::Done)
 }
 
-/// Moves a slot's volumes to the target of a committed migration. If the target held the replica, the two
-/// nodes swap roles.
+/// Records that a task's volumes are now on the target node of a committed migration. If the target held
+/// their replicas, the source's copies become the replicas.
 pub(super) fn follow_task(
     state: &mut State,
     slot: &TaskId,
@@ -130,7 +133,7 @@ pub(super) fn follow_task(
     }
 }
 
-/// Turns an up-to-date primary into the volume's only replica. The caller sets the new primary.
+/// Turns a volume's up-to-date primary copy into its only replica. The caller sets the new primary.
 fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
     let (node, dir) = (volume.node.clone(), volume.dir.clone());
     let replica = Some(VolumeReplica { node, dir, at_ms: Some(state.clock_ms()), in_sync });
@@ -143,7 +146,8 @@ fn abandon(state: &mut State, volume: Volume) -> Volume {
     discard_replicas(state, volume)
 }
 
-/// Handles a user's request to move an idle volume group to another node.
+/// Handles a user's request to move a volume, with the other volumes of its task, to another node. They must
+/// not be in use.
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let node = state.node(to).ok_or_else(|| Refusal::UnknownNode { node: to.clone() })?;

@@ -1,4 +1,5 @@
-//! Puts a cluster whose log has lost entries on hold until an operator resumes it. See [`crate::admission`].
+//! Puts a cluster whose Raft log has lost entries on hold: all changes are refused until an operator resumes
+//! it. See [`crate::admission`].
 
 use super::abort::abort_where;
 use super::stale;
@@ -9,11 +10,13 @@ use crate::state::State;
 use dray_model::event::EventLevel as Severity;
 use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
 
-/// Generation N allocates epochs and migration ids from N times this value. The ids name directories on the
-/// nodes, so ids used by lost log entries must not be reused.
+/// Size of the id range of each Raft log generation; a new generation starts when the cluster resumes from an
+/// older log. Generation N allocates fencing epochs and migration ids from N times this value. The ids name
+/// directories on the nodes, so ids used by lost log entries must not be reused.
 const IDS_PER_GENERATION: u64 = 1_000_000;
 
-/// Refuses all changes while the cluster is on hold. Users can still inspect tasks and export their data.
+/// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users can still
+/// inspect tasks and export their data.
 pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
     let is_harmless = matches!(
         op,

@@ -1,4 +1,4 @@
-//! Imports and deletes images, and tracks which nodes hold them.
+//! Imports and deletes container images, and tracks which nodes hold them.
 
 use super::nodes;
 use crate::outcome::Reply;
@@ -9,7 +9,7 @@ use dray_model::event::EventLevel;
 use dray_model::ids::NodeName;
 use dray_model::image::{self, Image};
 
-/// Records an image imported on `node`, and points `reference` at its digest.
+/// Records a container image imported on `node`, and points `reference` at its digest.
 pub(super) fn import(
     state: &mut State,
     node: &NodeName,
@@ -37,7 +37,7 @@ pub(super) fn import(
     Ok(Reply::Done)
 }
 
-/// Deletes an unused image from all nodes.
+/// Deletes an unused container image from all nodes.
 pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusal> {
     let unknown = || Refusal::UnknownImage { reference: reference.into() };
     let image = state.images().get(reference).ok_or_else(unknown)?;
@@ -49,7 +49,7 @@ pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusa
     Ok(Reply::Done)
 }
 
-/// Untags an image. From now on it is known only by its digest-pinned reference.
+/// Untags a container image. From now on it is known only by its digest-pinned reference.
 fn untag(state: &mut State, reference: &str) {
     let Some(image) = state.images().get(reference).cloned() else { return };
     state.remove_image(reference);
@@ -58,20 +58,20 @@ fn untag(state: &mut State, reference: &str) {
     }
 }
 
-/// Records whether a node holds an image.
+/// Records whether a node holds a container image, according to the node's report.
 pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &ImageReport) {
     if let Some(key) = key(state, report) {
         state.set_holder(&key, node, !report.removed);
     }
 }
 
-/// Whether an image report only repeats what the state already records.
+/// Whether a node's report about a container image only repeats what the replicated state already records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ImageReport) -> bool {
     let image = key(state, report).and_then(|key| state.images().get(&key));
     image.is_some_and(|image| image.holders.contains(node) != report.removed)
 }
 
-/// Removes a deleted node as holder of all images.
+/// Records that a deleted node no longer holds any container image.
 pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     let held = state.images().values().filter(|image| image.holders.contains(node));
     let held: Vec<(String, bool)> =
@@ -85,8 +85,8 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     }
 }
 
-/// The state's key for an image that a node reports. Only a user's import can change the digest that a tag
-/// points to.
+/// The reference under which the replicated state stores a container image that a node reports. It is looked
+/// up by digest, because only a user's import can change the digest that a tag points to.
 pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
     state.image(&image::pinned(&report.reference, &report.digest)).map(|known| known.reference.clone())
 }

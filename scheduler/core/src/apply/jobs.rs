@@ -64,7 +64,7 @@ fn due(state: &State, name: &WorkloadName, due_ms: u64) -> Result<Workload, Refu
     if is_due { Ok(workload) } else { Err(stale(format!("a run of {name} is due"))) }
 }
 
-/// Finishes a run, because all its tasks succeeded or one failed permanently.
+/// Finishes a job run, because all its tasks succeeded or one failed permanently.
 pub(super) fn finish_run(
     state: &mut State,
     name: &WorkloadName,

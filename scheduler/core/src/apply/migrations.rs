@@ -18,8 +18,8 @@ use dray_model::validate::Violation;
 use dray_model::{Migration, MigrationPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Reserves capacity on the target nodes and fences the tasks. The migrations stay queued until the planner
-/// starts them.
+/// Creates a migration for each task: reserves capacity on the target nodes and marks the tasks as migrating.
+/// The migrations stay queued until the leader's planner starts them.
 pub(super) fn create(
     state: &mut State,
     tasks: &BTreeSet<TaskId>,
@@ -45,7 +45,7 @@ pub(super) fn create(
     Ok(Reply::Migrations { ids })
 }
 
-/// Requests the migrations of a balancing plan, skipping those that are no longer possible.
+/// Requests the migrations of a load balancing plan, skipping those that are no longer possible.
 pub(super) fn rebalance(
     state: &mut State,
     plan: &[PlannedMigration],
@@ -134,8 +134,8 @@ pub(super) fn reserve(
     Ok(Reply::Done)
 }
 
-/// Makes the source nodes freeze the tasks although pre-copy hasn't converged. The freeze timeout replaces
-/// the current deadline.
+/// Forces a migration: the source nodes freeze the tasks although pre-copy hasn't converged. The migration's
+/// deadline is reset to the time allowed for the freeze.
 pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal> {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {

@@ -16,7 +16,8 @@ pub(super) fn allocate_service_ip(
     if spec.kind.is_job() { None } else { state.allocate_service_ip(name) }
 }
 
-/// Refuses the workload name that is reserved in `allowFrom`.
+/// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes' host
+/// processes.
 pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     if name.as_str() != NetworkPolicy::NODES {
         return Ok(());

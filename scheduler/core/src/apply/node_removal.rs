@@ -1,8 +1,8 @@
 //! Permanent removal of nodes.
 //!
 //! Only a user can know that a machine won't come back. Until the node is deleted, its tasks may have to wait
-//! for it, and it counts toward the half of the nodes that the leader must hear from before declaring another
-//! node lost.
+//! for it. It also still counts toward the cluster's size, and the leader declares a node lost only while it
+//! hears from half of all nodes.
 
 use super::nodes::{existing, record_event};
 use super::{checkpoints, daemons, images, report, volumes};
@@ -56,8 +56,8 @@ fn owned_tasks(state: &State, name: &NodeName) -> Vec<TaskId> {
     state.tasks_on(name).filter(|task| !state.is_vacant(task)).map(|task| task.id.clone()).collect()
 }
 
-/// Removes a node from the state. Its tasks may be rescheduled; its images, checkpoint files and volumes are
-/// forgotten.
+/// Removes a node from the replicated state. Its tasks may be rescheduled; its container images, checkpoint
+/// files and volumes are forgotten.
 pub(super) fn remove(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !state.is_removable(&node) {

@@ -16,8 +16,8 @@ use dray_model::validate::Violation;
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::BTreeSet;
 
-/// Registers an agent's new session. The node keeps the tasks it owns; if it was lost in between, some may
-/// have been reassigned.
+/// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
+/// lost since its last session, some may have been reassigned.
 pub(super) fn register(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<Reply, Refusal> {
     check_addresses(state, name, about)?;
     match state.node(name).cloned() {
@@ -29,8 +29,9 @@ pub(super) fn register(state: &mut State, name: &NodeName, about: &NodeInfo) -> 
     Ok(Reply::Session { session })
 }
 
-/// Refuses a new address that belongs to a ready node. A lost node's address may be reused, so machines can
-/// swap addresses. A node may always keep its own addresses, so no other node can lock it out.
+/// Refuses a registering node whose new address belongs to another ready node. A lost node's address may be
+/// reused, so machines can swap addresses. A node may always keep its own addresses, so no other node can
+/// lock it out.
 fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(), Refusal> {
     let shared =
         |node: &Node| [node.info.underlay_ip == new.underlay_ip, node.info.peer_address == new.peer_address];
@@ -141,8 +142,8 @@ fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
     }
 }
 
-/// Marks a node as lost after its session went silent. The session number makes this a compare-and-set: the
-/// command is refused if the node has registered again since it was proposed.
+/// Marks a node as lost after its agent stopped sending heartbeats. The agent's session number makes this a
+/// compare-and-set: the command is refused if the node has registered again since it was proposed.
 pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> Result<Reply, Refusal> {
     check_session(state, name, session)?;
     let now_ms = state.clock_ms();

@@ -1,5 +1,5 @@
-//! Applies status reports from agents. A task report is accepted only from the task's owner and for the
-//! task's current epoch; all others are stale and ignored.
+//! Applies status reports from node agents. A task report is accepted only from the node that owns the task,
+//! and for the task's current fencing epoch; all others are stale and ignored.
 
 use super::abort::abort_undecided;
 use super::checkpoints::apply_report;
@@ -84,13 +84,14 @@ fn observed(task: &Task, report: &TaskReport) -> TaskStatus {
     }
 }
 
-/// Whether a task report only repeats what the state already records.
+/// Whether a node's task status report only repeats what the replicated state already records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &TaskReport) -> bool {
     let task = state.task(&report.task).filter(|task| is_acceptable(task, node, report));
     task.is_some_and(|task| task.observed == observed(task, report))
 }
 
-/// Whether a report comes from the task's current owner and epoch, and has a valid phase.
+/// Whether a task status report comes from the node that owns the task, at its current fencing epoch, and has
+/// a valid phase.
 fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
     let possible = match report.phase {
@@ -178,8 +179,8 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     }
 }
 
-/// Prefixes a failure with the node where it happened. An agent that forwards its peer's failure has already
-/// added that prefix.
+/// Prefixes a migration's error message with the node where the failure happened. An agent that forwards the
+/// other node's error has already added that prefix.
 fn with_node_prefix(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
     let mut sides = [&migration.source, &migration.target].into_iter();
     let named = sides.find_map(|node| Some((node, failure.strip_prefix(&format!("{node}: "))?)));
@@ -197,7 +198,8 @@ fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
     }
 }
 
-/// Marks a migration `Frozen`, and resets the deadline of its whole group to the freeze timeout.
+/// Marks a migration `Frozen`, and resets the deadline of every migration in its group to the time allowed
+/// for the freeze.
 fn mark_frozen(state: &mut State, migration: Migration) {
     let id = migration.id;
     advance(state, migration, MigrationPhase::Frozen);
@@ -210,7 +212,8 @@ fn mark_frozen(state: &mut State, migration: Migration) {
     }
 }
 
-/// Marks a migration `Restored` and commits it. A group commits when its last member is restored.
+/// Marks a migration `Restored` and commits it, which gives the task to the target node. A migration group
+/// commits when its last member is restored.
 fn mark_restored(state: &mut State, mut migration: Migration) {
     let id = migration.id;
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
@@ -228,8 +231,8 @@ fn may_commit(state: &State, migration: &Migration) -> bool {
     migration.phase == MigrationPhase::Restored && state.task(&migration.task).is_some_and(fenced)
 }
 
-/// Transfers ownership of the task to the target. From this entry on, the source must never thaw its
-/// instance.
+/// Commits a migration: transfers ownership of the task to the target node. From this Raft log entry on, the
+/// source must never thaw its frozen copy of the task.
 fn commit(state: &mut State, mut migration: Migration) {
     let Some(task) = state.task(&migration.task).cloned() else { return };
     if !migration.advance(MigrationPhase::Committed, state.clock_ms()) {
@@ -256,7 +259,7 @@ fn running(task: &Task, now_ms: u64) -> TaskStatus {
     TaskStatus { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
 }
 
-/// Records that the task has resumed on the target.
+/// Records that a migrated task has resumed on the target node.
 fn resume(state: &mut State, migration: &Migration) {
     finish_target(state, migration, MigrationPhase::Resumed);
 }
@@ -268,7 +271,8 @@ fn finish_postcopy(state: &mut State, migration: &Migration) {
     }
 }
 
-/// Records the target's last step, and finishes the migration if the source has already cleaned up.
+/// Records the target node's last step in a migration, and finishes the migration if the source node has
+/// already cleaned up.
 fn finish_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
     advance(state, migration.clone(), to);
     release_task(state, migration);
@@ -289,9 +293,9 @@ fn release_task(state: &mut State, migration: &Migration) {
     }
 }
 
-/// Records that the source has cleaned up. If the target isn't done yet, the migration finishes with the
-/// target's report, which carries its statistics. If the target has lost the task in the meantime, no report
-/// will come and the migration finishes now.
+/// Records that a migration's source node has cleaned up. If the target isn't done yet, the migration
+/// finishes with the target's report, which carries its statistics. If the target no longer owns the task, no
+/// report will come and the migration finishes now.
 fn mark_source_cleaned(state: &mut State, migration: Migration) {
     let epoch = migration.epoch.next();
     let is_owner = state.task(&migration.task).is_some_and(|task| task.epoch == epoch);
@@ -333,8 +337,8 @@ fn finish(state: &mut State, id: MigrationId) {
     }
 }
 
-/// Cancels the remaining target-side work of a task's committed migrations when the task gets a new owner. A
-/// source that was waiting for the target's report then continues to clean up.
+/// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new owner. A
+/// source node that was waiting for the target's report then continues to clean up.
 pub(super) fn cancel_target_work(state: &mut State, task: &TaskId) {
     finish_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
     let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.is_postcopy_pending();

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 /// Maximum stored size of a secret, allowing for base64 encoding, keys, nonces and tags.
 const STORED_BYTES_MAX: usize = SECRET_BYTES_MAX * 3 / 2;
 
-/// A secret's values before and after a log entry.
+/// A secret's encrypted values before and after an update.
 struct SecretChange<'a> {
     id: &'a SecretId,
     old: &'a SealedValues,
@@ -24,8 +24,8 @@ struct SecretChange<'a> {
 }
 
 impl SecretChange<'_> {
-    /// Returns the template with its references to this secret pinned to the new values, if their `onChange`
-    /// is `which`.
+    /// Returns the task template with its references to this secret pinned to the new values. Only references
+    /// whose `onChange` policy equals `which` are changed.
     fn repinned(&self, template: &Template, which: OnChange) -> Template {
         template.with_pins(|source, on_change| {
             let (old, new) = (source.fingerprint(self.old), source.fingerprint(self.new));
@@ -34,7 +34,7 @@ impl SecretChange<'_> {
     }
 }
 
-/// The fields of [`crate::Op::PutSecret`].
+/// The arguments of a request to store a secret ([`crate::Op::PutSecret`]).
 pub(super) struct PutSecretArgs<'a> {
     pub(super) id: &'a SecretId,
     pub(super) given: &'a SealedValues,
@@ -81,8 +81,9 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal>
     Ok(Reply::Done)
 }
 
-/// Updates a just-applied workload to the current secret values if it still pins older ones, because its
-/// revision was deferred or rolled back. Returns the reply to the whole request.
+/// Updates a just-applied workload to the current secret values if it is still pinned to older ones, which
+/// happens if the revision for a secret change was deferred or rolled back. Returns the reply to the whole
+/// apply request.
 pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
     let Some(workload) = state.workload(name).filter(|workload| !workload.spec.kind.is_job()).cloned() else {
         return reply;
@@ -174,7 +175,8 @@ fn check_text(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks a secret's total size. Each request is limited too, but keys can be added one request at a time.
+/// Checks a secret's total size. The per-request limit is not enough, because keys can be added one request
+/// at a time.
 fn check_size(values: &SealedValues) -> Result<(), Refusal> {
     if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>() <= STORED_BYTES_MAX
     {
@@ -217,8 +219,8 @@ fn propagate_change(
     effects
 }
 
-/// Creates a new revision if the template's secret pins differ from the current revision's. Returns a message
-/// that describes the effect.
+/// Creates a new workload revision if `template` is pinned to other secret values than the current revision.
+/// Returns a message that describes the effect.
 fn revise(state: &mut State, old: &Workload, template: Template) -> Option<String> {
     let name = &old.name;
     if template == **state.template(name, old.revision)? {

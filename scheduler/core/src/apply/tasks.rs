@@ -133,8 +133,8 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     Ok(Reply::Done)
 }
 
-/// Stops a task for the planner. Refused if the task has completed since it was planned, because stopping it
-/// would get it rescheduled.
+/// Stops a task at the planner's request. Refused if the task has completed in the meantime: a stopped task
+/// is rescheduled, so it would run again.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     if state.is_wanted(id) && state.is_done(&existing(state, id)?) {
         return Err(stale(format!("task {id} has not completed")));
@@ -142,8 +142,8 @@ pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refu
     stop(state, id)
 }
 
-/// Requests that the task's node stop it. The same entry aborts an undecided migration, so that source and
-/// target see a single decision, and fails an in-progress checkpoint.
+/// Requests that the task's node stop it. The same Raft log entry fails an in-progress checkpoint and aborts
+/// an uncommitted migration, so that its source and target see a single decision.
 pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
     if task.desired == DesiredState::Stop {

@@ -1,5 +1,5 @@
-//! Records volumes that exist on a node but not in the log, because the log was restored from an old backup
-//! or the node comes from another cluster.
+//! Records volumes that exist on a node but not in the Raft log, because the log was restored from an old
+//! backup or the node comes from another cluster.
 //!
 //! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
 
@@ -15,14 +15,15 @@ use dray_model::{NodeName, Volume, VolumeDir};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A node's unknown volumes are recorded only while it has fewer volumes than this, so that a malicious node
-/// can't fill the state.
+/// Volumes found on a node's disk but missing from the replicated state are recorded only while the node has
+/// fewer volumes than this, so that a malicious node can't bloat the state.
 const VOLUMES_PER_NODE_MAX: usize = 1_000;
 
 /// The start of the last year that RFC 3339 can represent, in Unix milliseconds.
 const YEAR_9999_MS: u64 = 253_370_764_800_000;
 
-/// Given all volumes stored on a node, returns the command that records the unknown ones, if there are any.
+/// Given all volumes stored on a node, returns the command that records those missing from the replicated
+/// state, if there are any.
 pub fn plan_record_volumes(
     state: &State,
     node: &NodeName,
@@ -76,8 +77,8 @@ fn unknown(
     unknown.take(capacity).map(|(dir, stored)| (dir.clone(), *stored)).collect()
 }
 
-/// All volume directories that the state expects on a node: primaries, replicas, incoming migrations, and
-/// pending removals.
+/// All volume directories that the replicated state expects on a node: volumes, volume replicas, volumes of
+/// incoming migrations, and those pending removal.
 fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
     let volumes = state.volumes();
     let own = volumes.on_node(node).map(|volume| &volume.dir);

@@ -51,8 +51,8 @@ fn has_been_ready(task: &Task) -> bool {
     task.observed.is_ready() || (phase == TaskPhase::Running && last_transition_ms > since_ms + CLOCK_SKEW_MS)
 }
 
-/// The rollout for a new revision, or `None` if no task has been ready, so there is nothing to disrupt. The
-/// rollback target is the last revision that worked; a rollback has no rollback target itself.
+/// The rolling update state for a new revision, or `None` if no task has been ready, so there is nothing to
+/// disrupt. The rollback target is the last revision that worked; a rollback has no rollback target itself.
 fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
     let works = |task: &Task| task.revision == old.revision && has_been_ready(task);
     let from = match (origin, old.rollout) {
@@ -76,7 +76,8 @@ fn revision_of(workload: &Workload, origin: RevisionOrigin) -> Revision {
     Revision { created_ms: 0, origin, image, secondary_images, failure: None }
 }
 
-/// Adds a revision to the history and prunes the oldest ones, except the current rollback target.
+/// Adds a revision to the workload's history and prunes the oldest ones, except the revision that a failed
+/// update would roll back to.
 fn add_to_history(workload: &mut Workload, number: u64, revision: Revision) {
     let from = workload.rollout.and_then(|rollout| rollout.from);
     workload.revisions.insert(number, revision);
@@ -176,7 +177,7 @@ pub(super) fn undo(
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// Creates a new revision that equals an earlier one, including its image digests.
+/// Creates a new workload revision that equals an earlier one, including its container image digests.
 fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>), origin: RevisionOrigin) {
     let revision = old.revision + 1;
     let mut template = pinned.without_pins();

@@ -9,7 +9,7 @@ use dray_model::validate::Violation;
 use dray_model::{Migration, Volume, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A pending increase of a volume's size, or change of its reservation.
+/// A pending increase of a volume's size, or change of the disk capacity that it reserves.
 struct Expansion {
     volume: Volume,
     wanted: VolumeMount,
@@ -76,8 +76,8 @@ pub(super) fn expand_all(state: &mut State, workload: &Workload, template: &Temp
     }
 }
 
-/// Returns the volume with at least the requested size and with the requested reservation. The planner
-/// replaces a replica that no longer fits on its node.
+/// Returns the volume with at least the requested size and with the requested disk reservation. If its
+/// replica then no longer fits on the replica's node, the planner replaces it.
 pub(super) fn expanded(volume: Volume, wanted: &VolumeMount) -> Volume {
     let size_bytes = volume.size_bytes.max(wanted.size.0);
     Volume { size_bytes, reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0), ..volume }

@@ -1,4 +1,5 @@
-//! Volume replicas of consistency groups: their node, their snapshot time, and why they lag.
+//! Tracks the replicas of each task's volumes: their node, the time of their latest volume snapshot, and why
+//! they lag.
 //!
 //! A complete replica is dropped only when a newer complete replica exists, or when replication is no longer
 //! wanted and the primary's node is ready.
@@ -14,7 +15,7 @@ use dray_model::event::EventLevel as Severity;
 use dray_model::ids::NodeName;
 use dray_model::{Volume, VolumeId, VolumeReplica};
 
-/// Starts replicating a volume group to `node`.
+/// Starts replicating the volume `id` and the other volumes of its task to `node`.
 pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
@@ -54,13 +55,13 @@ fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
     state.put_volume(Volume { replica: Some(copy), retired_replica, replication_error: None, ..volume });
 }
 
-/// A unique number for the entry being applied. It includes the generation, because a log restored from
-/// backup reuses indexes.
+/// A unique number for the Raft log entry being applied. It combines the entry's index with the log's
+/// generation, because a log restored from backup reuses indexes.
 fn unique_entry(state: &State) -> u64 {
     state.identity().generation().saturating_sub(1) * 1_000_000_000 + state.applied()
 }
 
-/// Removes the replicas of a volume group that no longer needs them.
+/// Removes the replicas of a task's volumes once they no longer need replication.
 pub(super) fn stop(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     if group.policy().is_some() || !state.is_ready(&group.first().node) {
@@ -94,13 +95,14 @@ pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
     }
 }
 
-/// Forces another sync of an idle volume's replica before the volume leaves its node. The replica may have
-/// been in sync for months, and its node's disk may have been replaced since.
+/// Forces another sync of an unused volume's replica before the volume moves to the replica's node. The
+/// replica may have been marked in sync for months, and its node's disk may have been replaced since.
 pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
     Volume { destination: volume.destination.clone(), ..open_for_writing(state, volume) }
 }
 
-/// Applies a node's reports about volume replicas. Agents repeat these reports in each session.
+/// Applies a node's reports about volume replicas. Agents repeat these reports each time they reconnect to
+/// the leader.
 pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[ReplicaReport]) {
     for ReplicaReport { dir, outcome } in reports {
         let mut volumes = state.volumes().records().values();
@@ -125,7 +127,8 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
     }
 }
 
-/// Records a replica's newer snapshot, and discards the retired replica that it supersedes.
+/// Records that a volume replica has received a newer snapshot, and discards the older (retired) replica that
+/// it supersedes.
 fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
     let node = &copy.node;
     if volume.replica.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
@@ -156,7 +159,7 @@ fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
     });
 }
 
-/// Records why the planner found a volume group's replica missing or lagging.
+/// Records the planner's reason why the replicas of a task's volumes are missing or lagging.
 pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> Result<Reply, Refusal> {
     for volume in existing_group(state, id)?.to_vec() {
         set_error(state, volume, reason);
@@ -164,7 +167,8 @@ pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> Re
     Ok(Reply::Done)
 }
 
-/// Stores the latest replication error. Only the first error since the last snapshot emits an event.
+/// Stores a volume's latest replication error. Only the first error since the last replicated snapshot emits
+/// an event.
 fn set_error(state: &mut State, volume: Volume, reason: &str) {
     if volume.replication_error.is_none() {
         let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {

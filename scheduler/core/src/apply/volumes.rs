@@ -24,8 +24,8 @@ use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes are
-/// detached if they are on another (lost) node, or if `from_checkpoint` is set because the task is restored from a
-/// checkpoint.
+/// detached (kept under another name) if they are on another, lost node, or if the task is restored from a
+/// checkpoint (`from_checkpoint`).
 pub(super) fn place(
     state: &mut State,
     task: &TaskId,
@@ -47,7 +47,7 @@ pub(super) fn place(
     }
 }
 
-/// Records the template's volumes that the slot doesn't have yet, and expands existing ones to the requested
+/// Records the template's volumes that the task doesn't have yet, and expands existing ones to the requested
 /// size.
 fn ensure_volumes(state: &mut State, task: &TaskId, template: &Template, node: &NodeName, epoch: Epoch) {
     for wanted in template.volumes() {
@@ -60,7 +60,8 @@ fn ensure_volumes(state: &mut State, task: &TaskId, template: &Template, node: &
     }
 }
 
-/// Detaches a slot's volumes so that it starts with new ones, and emits a warning for each.
+/// Detaches a task's volumes (keeps them under another name) so that it starts with new ones, and emits a
+/// warning for each.
 pub(super) fn detach_with_warning(state: &mut State, volumes: Vec<Volume>) {
     for (Volume { id, node, .. }, kept) in volumes.iter().zip(detach(state, volumes.clone())) {
         let message = format!(
@@ -71,8 +72,8 @@ pub(super) fn detach_with_warning(state: &mut State, volumes: Vec<Volume>) {
     }
 }
 
-/// Detaches volumes of one slot by renaming them with the next free number. They are no longer replicated.
-/// Returns their new names.
+/// Detaches volumes from their task by renaming them with the next free numeric suffix, as in `data.1`. They
+/// are no longer replicated. Returns their new names.
 pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     let Some(first) = volumes.first() else { return Vec::new() };
     let number = free_number(state, &first.id.task);
@@ -84,8 +85,8 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     names
 }
 
-/// Stores volumes of one slot without their replicas. The replica of an unreachable volume may be the only
-/// remaining data, so it is kept as a separate volume.
+/// Stores the records of one task's volumes without their replicas. The replica of a volume on an unreachable
+/// node may be the only remaining data, so it is kept as a separate volume.
 fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
@@ -121,7 +122,7 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     }
 }
 
-/// The lowest suffix number not used by any detached volume of a slot.
+/// The lowest numeric suffix, as in `data.1`, that none of a task's detached volumes uses.
 pub(super) fn free_number(state: &State, slot: &TaskId) -> u32 {
     let taken: BTreeSet<&str> =
         state.volumes().all_of_slot(slot).filter_map(|volume| volume.id.number()).collect();
@@ -206,8 +207,8 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
     }
 }
 
-/// Detaches the volumes of a deleted node. Their records are kept in case the disk turns up again. The slots
-/// fail over to replicas if there are any.
+/// Detaches the volumes of a deleted node from their tasks. The volume records are kept in case the disk
+/// turns up again. The tasks fail over to volume replicas if there are any.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     state.forget_discarded_volumes(node);
     for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
@@ -228,8 +229,9 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     }
 }
 
-/// Records volumes that a user imported on a node. If they conflict with the slot's existing volumes or task,
-/// all of them are recorded as detached under the next free number until a user attaches them.
+/// Records volumes that a user imported on a node. If they conflict with the task's existing volumes, or the
+/// task is already placed, all of them are recorded as detached (named like `data.1`) until a user attaches
+/// them.
 pub(super) fn import(
     state: &mut State,
     node: &NodeName,
@@ -256,9 +258,9 @@ pub(super) fn import(
     Ok(Reply::Done)
 }
 
-/// Attaches a volume, such as a detached one, to a slot. It swaps names with the slot's current volume.
-/// Volumes that were detached together are attached together, unless the user attaches one of them under a
-/// different name.
+/// Attaches a volume, such as a detached one, to a task by renaming it to `to`. It swaps names with the
+/// task's current volume. Volumes that were detached together are attached together, unless the user attaches
+/// one of them under a different name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let is_whole = id.is_detached() && id.base_name() == to.name;
@@ -287,7 +289,7 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<
     Ok(Reply::Done)
 }
 
-/// Refuses to attach volumes that are in use or on a deleted node, or that would leave a slot with volumes on
+/// Refuses to attach volumes that are in use or on a deleted node, or that would leave a task with volumes on
 /// two nodes.
 fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
     let is_swapped =

@@ -81,7 +81,8 @@ pub(super) fn scale(
     update(state, old, labels, spec)
 }
 
-/// Creates a new revision with the same template, which makes the planner replace all tasks.
+/// Starts a rolling restart: creates a new workload revision with the same template, which makes the planner
+/// replace all tasks.
 pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     check_etag(name, Some(&old), etag)?;
@@ -374,7 +375,8 @@ fn volume_warnings(
     warnings
 }
 
-/// Lists the matching volumes of a range of slots for a message: the first three, and a count of the rest.
+/// Formats, for a message, the matching volumes of the workload's tasks whose ordinals are in `slots`: the
+/// first three, and a count of the rest.
 fn volumes_of(
     state: &State,
     name: &WorkloadName,
@@ -440,8 +442,8 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
     if workload.deleting { Err(Refusal::BeingDeleted { name: workload.name.clone() }) } else { Ok(()) }
 }
 
-/// Refuses a template that couldn't run on any node. In a cluster without nodes, the image and size checks
-/// are skipped and the tasks stay pending.
+/// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks for
+/// container images and node capacity are skipped and the tasks stay pending.
 pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), Refusal> {
     secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
@@ -451,7 +453,7 @@ pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), R
     check_size(state, template)
 }
 
-/// Refuses an image that no node has, because nodes don't pull images on their own.
+/// Refuses a container image that no node has, because nodes don't pull images on their own.
 fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     let Some((i, image)) = template.images().enumerate().find(|(_, image)| state.image(image).is_none())
     else {

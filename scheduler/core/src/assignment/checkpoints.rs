@@ -7,13 +7,13 @@ use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::{Checkpoint, CheckpointPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The checkpoint assignments of all nodes. Computed for all nodes at once because incremental checkpoints
-/// depend on their bases.
+/// The checkpoints that each node must take or keep. Computed for all nodes at once because incremental
+/// checkpoints depend on their base checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckpointAssignments(BTreeMap<NodeName, BTreeMap<CheckpointName, CheckpointAssignment>>);
 
 impl CheckpointAssignments {
-    /// Computes the checkpoint assignments from the state.
+    /// Computes from the replicated state which checkpoints each node must take or keep.
     pub fn of(state: &State) -> CheckpointAssignments {
         let keepers = keepers(state);
         let mut assignments = CheckpointAssignments::default();
@@ -38,12 +38,12 @@ impl CheckpointAssignments {
         assignments
     }
 
-    /// The checkpoint assignments of one node.
+    /// The checkpoints that one node must take or keep.
     pub(super) fn of_node(&self, node: &NodeName) -> BTreeMap<CheckpointName, CheckpointAssignment> {
         self.0.get(node).cloned().unwrap_or_default()
     }
 
-    /// The nodes whose checkpoint assignments differ from those in `before`.
+    /// The nodes whose checkpoints to take or keep differ from those in `before`.
     pub fn changed_since<'a>(
         &'a self,
         before: &'a CheckpointAssignments,
@@ -77,8 +77,8 @@ fn addresses(state: &State, checkpoint: &Checkpoint) -> Vec<std::net::SocketAddr
     holders.map(|node| node.info.peer_address).collect()
 }
 
-/// The nodes that must keep each checkpoint file: its desired holders, plus current holders that haven't been
-/// released.
+/// The nodes that must keep each checkpoint file: those chosen to hold it, plus those that still hold it and
+/// haven't been allowed to delete it yet.
 fn keepers(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
     let mut keepers = desired_holders(state);
     for (name, nodes) in &mut keepers {

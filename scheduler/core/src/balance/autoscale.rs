@@ -10,15 +10,16 @@ use dray_model::usage::millis;
 use dray_model::{Task, Workload, WorkloadName};
 use std::collections::BTreeMap;
 
-/// How long a task must be ready before its usage counts. Until then, the 30-second usage window includes its
-/// startup.
+/// How long a task must be ready before its CPU usage counts for autoscaling. Until then, the 30-second usage
+/// window includes its startup.
 const WARM_UP_MS: u64 = 60_000;
-/// Time after which a task counts as warmed up, even if overload makes its readiness flap.
+/// Time since its start after which a task's CPU usage counts for autoscaling, even if overload makes its
+/// readiness flap.
 const STARTUP_MAX_MS: u64 = 300_000;
-/// Cap on one task's usage, as a multiple of the target, so that one runaway task or malicious node can't
-/// scale a service on its own.
+/// Cap on one task's CPU usage, as a multiple of the autoscaling target, so that one runaway task or
+/// malicious node can't scale a service on its own.
 const TASK_USAGE_FACTOR_MAX: u64 = 4;
-/// How far the mean usage may deviate from the target without scaling, in percent.
+/// How far the mean CPU usage may deviate from the autoscaling target without scaling, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 
 /// Autoscaler state: tracks each workload's scale-down delay. The delay restarts when the leader changes.

@@ -12,7 +12,7 @@ use dray_model::{DesiredState, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// Maximum number of pending tasks examined in one round, both per workload and in total.
+/// Maximum number of pending tasks examined in one balancing round, both per workload and in total.
 const PENDING_TASKS_MAX: usize = 16;
 /// Number of candidate nodes tried for one pending task.
 const NODES_TRIED: usize = 8;
@@ -21,7 +21,8 @@ const DISPLACED_MAX: usize = 8;
 /// How long a task must be pending before it preempts others. A node may recover or a migration become
 /// possible in the meantime.
 const PREEMPTION_DELAY_MS: u64 = 20_000;
-/// Preemption delay used when one round can't try all candidate nodes.
+/// How long a task must be pending before it preempts others, if one balancing round can't try all candidate
+/// nodes.
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
 pub(super) fn free_capacity(planner: &mut Planner<'_>) {
@@ -55,8 +56,8 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     }
 }
 
-/// Preempts tasks, unless a migration that the balancer would normally defer can spare the victims. Any
-/// migration is preferable to a preemption.
+/// Makes room for a pending task by preempting others, unless a migration that the balancer would normally
+/// defer achieves the same. Any migration is preferable to a preemption.
 fn migrate_or_preempt<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
@@ -111,7 +112,8 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
     stuck
 }
 
-/// Returns the nodes where the task would fit if other tasks left, least reserved first.
+/// Returns the nodes where the pending task would fit if other tasks left, those with the smallest share of
+/// reserved capacity first.
 fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
     let snapshot = &planner.snapshot;
     let is_large_enough = |node: &Node| {
@@ -151,8 +153,8 @@ fn fit_by_migration<'a>(
     })
 }
 
-/// Returns the plan extended by one preemption, on the node whose victims have the lowest priority and, on a
-/// tie, are fewest.
+/// Returns the balancing plan extended by one preemption for the pending task, on the node where the
+/// preempted tasks have the lowest priority and, on a tie, are fewest.
 fn with_preemption<'a>(
     planner: &Planner<'a>,
     pending: &Task,
@@ -234,8 +236,8 @@ fn vacate<'a>(
 /// Computes how much of the missing resource a task frees by leaving its node.
 type FreedAmountFn<'o> = Box<dyn Fn(ResourceClaim<'_>) -> u64 + 'o>;
 
-/// Returns the missing amount behind a placement blocker, or `None` if removing tasks can't clear the
-/// blocker.
+/// Returns how much of a resource a node lacks according to a placement blocker, and a function for how much
+/// of it a leaving task frees. `None` if removing tasks can't clear the blocker.
 #[expect(clippy::wildcard_enum_match_arm, reason = "all other blockers are properties of the node")]
 fn shortfall(blocker: &PlacementBlocker) -> Option<(u64, FreedAmountFn<'_>)> {
     Some(match blocker {

@@ -12,16 +12,18 @@ use dray_model::usage::millis;
 use dray_model::{Node, Task};
 use std::cmp::Reverse;
 
-/// Fixed cost of keeping a node in use, as a fraction of its cores.
+/// The fixed cost that consolidation charges for keeping a node in use, as a fraction of the node's cores.
 const NODE_RENT: f32 = 0.04;
-/// Hysteresis: [`COST_KNEE`] is lowered by this much for nodes that receive an emptied node's tasks, so that small
-/// load changes don't undo the consolidation.
+/// Hysteresis for consolidation: the utilization at which a node counts as contended ([`COST_KNEE`]) is
+/// lowered by this much for nodes that receive an emptied node's tasks, so that small load changes don't undo
+/// the consolidation.
 const KNEE_MARGIN: f32 = 0.2;
-/// How long an emptied node is expected to stay empty, in migration payback periods (four hours in total).
+/// How long an emptied node is expected to stay empty (four hours), as a multiple of the period within which
+/// a migration must normally repay its cost.
 const EMPTY_PAYBACK_PERIODS: f32 = 24.0;
-/// Minimum usage history that a task needs before it is consolidated.
+/// Minimum length of usage history that a task needs before it is migrated to consolidate nodes.
 const MEASURED_MIN_MS: u64 = 300_000;
-/// Number of nodes that one round tries to empty.
+/// Number of nodes that one balancing round tries to empty.
 const NODES_TRIED: usize = 3;
 
 pub(super) fn consolidate(planner: &mut Planner<'_>) {
@@ -41,7 +43,8 @@ fn nodes<'a>(planner: &mut Planner<'a>, in_use: bool) -> Vec<(&'a Node, NodeLoad
     open.filter_map(|node| Some((node, *planner.snapshot.load(&node.name)?))).collect()
 }
 
-/// Brings one empty node into use, trying the largest first.
+/// Tries to relieve overloaded nodes by migrating tasks to one empty node, largest first. Returns whether it
+/// planned that.
 fn activate_node(planner: &mut Planner<'_>) -> bool {
     let sources = contended(planner);
     if sources.is_empty() {
@@ -56,7 +59,7 @@ fn activate_node(planner: &mut Planner<'_>) -> bool {
     })
 }
 
-/// Empties one of the smallest and least loaded nodes.
+/// Tries to plan migrating all tasks off one of the smallest and least loaded nodes. Returns whether it did.
 fn empty_one(planner: &mut Planner<'_>) -> bool {
     let mut in_use = nodes(planner, true);
     in_use.sort_by_cached_key(|(node, load)| (node.info.capacity.cpu_millis, load.utilization_permille()));

@@ -174,7 +174,8 @@ fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
     (!steps.is_empty()).then(|| format!("the task will fit once {}", steps.join(" and ")))
 }
 
-/// Returns a note on how the balancer's mode or quiet hours restrict migrations.
+/// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours restrict
+/// migrations.
 fn caveat(planner: &Planner<'_>) -> Option<Explanation> {
     let mode = planner.state.balancer().mode;
     match (mode.migrates(), planner.is_quiet) {

@@ -1,5 +1,5 @@
-//! State shared by all balancer passes: which tasks may migrate, to which nodes, at what price, and each
-//! pass's search budget.
+//! State shared by all passes of the load balancer: which tasks may migrate, to which nodes, at what
+//! estimated cost (the *price*), and how many nodes each pass may examine (the *search budget*).
 
 use super::{BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use crate::command::PlannedMigration;
@@ -20,20 +20,22 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of planned or in-progress migrations per node. The balancer waits to see their effect
 /// before it plans more.
 const MIGRATIONS_PER_NODE_MAX: u32 = 4;
-/// Number of nodes that one pass may examine. Bounds the duration of a round in a large cluster.
+/// Number of nodes that one pass of the balancer may examine. Bounds the duration of a balancing round in a
+/// large cluster.
 pub(super) const SEARCH_BUDGET: usize = 15_000;
-/// Maximum number of blocked tasks reported to the user.
+/// Maximum number of tasks reported to the user as worth migrating but unable to migrate.
 const BLOCKED_MAX: usize = 10;
 
-/// Payback period: a migration's benefit must exceed its price within this time.
+/// Payback period: the CPU contention that a migration saves must outweigh the migration's own cost within
+/// this many seconds.
 const PAYBACK_S: f32 = 600.0;
-/// Base price of a migration, in core-seconds. The next two constants add to it per second of freeze time and
-/// per GiB of memory.
+/// Base cost that the balancer assumes for any migration, in core-seconds. More is added per second of freeze
+/// time and per GiB of memory.
 const FIXED_PRICE: f32 = 34.0;
 const PRICE_PER_FROZEN_S: f32 = 10.0;
 const PRICE_PER_GIB: f32 = 5.0;
-/// Core count below which the migration price scales down with node size. Otherwise contention on a small
-/// node could never outweigh the price.
+/// Core count below which a migration's assumed cost scales down with node size. Otherwise contention on a
+/// small node could never outweigh that cost.
 const FULL_PRICE_CORES: f32 = 4.0;
 /// Freeze time assumed for a task that has never migrated.
 const DEFAULT_FREEZE_MS: u64 = 100;
@@ -53,20 +55,22 @@ pub(super) struct Planner<'a> {
     pub(super) snapshot: ClusterSnapshot<'a>,
     pub(super) budgets: DisruptionBudgets<'a>,
     pub(super) now_ms: u64,
-    /// Whether the balancer's quiet hours are in effect.
+    /// Whether the balancer's quiet hours, in which it doesn't migrate tasks for CPU contention or spread,
+    /// are in effect.
     pub(super) is_quiet: bool,
-    /// Whether tasks will be preempted unless this plan migrates some. If so, conditions that merely defer a
-    /// migration are ignored.
+    /// Whether this balancing plan's migrations are the last alternative to preempting tasks. If so,
+    /// conditions that merely defer a migration are ignored.
     pub(super) is_last_resort: bool,
-    /// Number of nodes that the current pass may still examine.
+    /// Number of nodes that the current balancing pass may still examine.
     pub(super) search_budget: usize,
     pub(super) plan: BalancePlan,
-    /// Tasks that the plan migrates or preempts.
+    /// Tasks that the balancing plan already migrates or preempts.
     pub(super) touched: BTreeSet<&'a TaskId>,
     trigger: RebalanceTrigger,
     migrations_left: u32,
     migrations_by_node: BTreeMap<&'a NodeName, u32>,
-    /// See [`failing_targets`].
+    /// Nodes to avoid as migration targets because they recently failed to prepare migrations; see
+    /// [`failing_targets`].
     failing: BTreeSet<&'a NodeName>,
 }
 
@@ -110,14 +114,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Runs one pass with a fresh search budget.
+    /// Runs one balancing pass, after resetting the number of nodes that it may examine.
     pub(super) fn run(&mut self, pass: fn(&mut Planner<'a>)) {
         self.search_budget = SEARCH_BUDGET;
         pass(self);
     }
 
-    /// Runs `action` on a clone of the planner and keeps the clone on success. The search budget is spent
-    /// either way.
+    /// Runs `action` on a clone of the planner, and keeps its changes only if it succeeds. The nodes that it
+    /// examined count against the pass's search budget either way.
     pub(super) fn attempt(&mut self, action: impl FnOnce(&mut Planner<'a>) -> bool) -> bool {
         let mut trial = self.clone();
         let succeeded = action(&mut trial);
@@ -133,12 +137,13 @@ impl<'a> Planner<'a> {
         BalancePlan { loads: self.snapshot.into_changed_loads(), ..self.plan }
     }
 
-    /// Whether the plan's migrations are only suggestions and won't be started.
+    /// Whether the balancing plan's migrations are only suggestions and won't be started.
     pub(super) fn only_suggests(&self) -> bool {
         self.trigger == RebalanceTrigger::Automatic && !self.state.balancer().mode.migrates()
     }
 
-    /// Whether the current pass has run out of search budget or migrations.
+    /// Whether the current balancing pass must stop, because it may examine no more nodes or plan no more
+    /// migrations.
     pub(super) fn is_done(&self) -> bool {
         self.search_budget == 0 || self.migrations_left == 0
     }
@@ -147,8 +152,8 @@ impl<'a> Planner<'a> {
         self.search_budget = self.search_budget.saturating_sub(effort);
     }
 
-    /// Rotates a list longer than `short` by a different offset in each round, so that items that exhaust the
-    /// search budget don't starve the rest.
+    /// Rotates a list longer than `short` by a different offset in each balancing round. A pass may stop
+    /// before the end of the list, so a fixed order would starve the later items.
     pub(super) fn rotated<T>(&self, mut items: Vec<T>, short: usize) -> Vec<T> {
         if items.len() > short {
             let start = (self.now_ms.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % items.len() as u64;
@@ -157,14 +162,15 @@ impl<'a> Planner<'a> {
         items
     }
 
-    /// Whether a node is below its migration limit. User-triggered plans have no per-node limit; their
-    /// migrations are queued instead.
+    /// Whether a node is below the balancer's limit of planned and in-progress migrations per node.
+    /// User-triggered plans have no per-node limit; their migrations are queued instead.
     pub(super) fn is_below_migration_limit(&self, node: &NodeName) -> bool {
         self.trigger != RebalanceTrigger::Automatic
             || self.migrations_by_node.get(node).is_none_or(|turns| *turns < MIGRATIONS_PER_NODE_MAX)
     }
 
-    /// Whether the plan may involve a node. Automatic plans require recent metrics from the node.
+    /// Whether the balancing plan may migrate tasks to or from a node. Automatic plans require recent metrics
+    /// from the node.
     pub(super) fn may_use(&self, node: &NodeName) -> bool {
         self.trigger != RebalanceTrigger::Automatic || self.snapshot.load(node).is_some()
     }
@@ -223,8 +229,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns a workload whose `affinity.with` rule would break if `task` left its node. `None` if the node
-    /// violates the task's own rules, which take precedence.
+    /// Returns a workload that must run on the same node as `task` (`affinity.with`), and whose rule would
+    /// break if `task` left. `None` if the node violates the task's own placement rules, which take
+    /// precedence.
     fn follower(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
         let name = &task.id.workload;
         let follows = |other: &&WorkloadName| {
@@ -251,8 +258,8 @@ impl<'a> Planner<'a> {
         Ranking::new(&self.snapshot, constraints)
     }
 
-    /// Returns the price of migrating a task, in the same unit as
-    /// [`NodeLoad::cost`](crate::load::NodeLoad::cost).
+    /// Returns the estimated cost of migrating a task, in the same unit as a node's contention cost
+    /// ([`NodeLoad::cost`](crate::load::NodeLoad::cost)).
     pub(super) fn price(&self, task: &Task, source_cores: f32) -> f32 {
         let (demand, frozen_s) = (self.snapshot.demand(task), expected_freeze_ms(task) as f32 / 1000.0);
         let effort = FIXED_PRICE
@@ -262,8 +269,8 @@ impl<'a> Planner<'a> {
         once * task.migration_history.recent(self.now_ms).exp2()
     }
 
-    /// Returns the price of the cheapest possible migration from a node. A node whose cost is lower counts as
-    /// uncontended.
+    /// Returns the estimated cost of the cheapest possible migration from a node with this many cores. A node
+    /// whose contention cost is lower counts as uncontended.
     pub(super) fn min_price(&self, cores: f32) -> f32 {
         self.scaled(FIXED_PRICE, cores)
     }
@@ -273,7 +280,8 @@ impl<'a> Planner<'a> {
         core_seconds / PAYBACK_S * (cores / FULL_PRICE_CORES).min(1.0) / eagerness.exp2()
     }
 
-    /// Adds a migration of a [`Planner::check_migratable`] task to the plan. Returns `false` if the plan is full.
+    /// Adds a migration to the balancing plan. The task must have passed [`Planner::check_migratable`].
+    /// Returns `false` if the plan is full.
     pub(super) fn migrate(&mut self, task: &'a Task, target: &'a NodeName, reason: String) -> bool {
         if self.migrations_left == 0 || !self.budgets.take(task) {
             return false;

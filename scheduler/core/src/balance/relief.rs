@@ -1,5 +1,5 @@
-//! Relieves contention: repeatedly plans the best migration off the node with the highest cost, as long as
-//! the gain exceeds the migration's price.
+//! Relieves CPU and memory contention: repeatedly plans the best migration off the most contended node, as
+//! long as the reduction in contention cost exceeds the migration's own cost.
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
@@ -14,16 +14,17 @@ use std::collections::BinaryHeap;
 /// least loaded first.
 const CANDIDATE_TASKS: usize = 12;
 const TARGET_BATCH_SIZE: usize = 16;
-/// Maximum number of target nodes searched when rules or reservations exclude the first ones.
+/// Maximum number of migration target nodes searched when placement rules or resource reservations exclude
+/// the least loaded ones.
 const TARGETS_MAX: usize = 512;
 /// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates CPU usage.
 const MEASURED_MIN_MS: u64 = 30_000;
 
-/// A task whose migration would lower its node's cost by more than the migration's price.
+/// A task whose migration would lower its node's contention cost by more than the migration itself costs.
 struct Candidate<'a> {
     task: &'a Task,
     demand: Demand,
-    /// Cost reduction on the source node, minus the migration's price.
+    /// Reduction in contention cost on the source node, minus the cost of the migration itself.
     relief: f32,
     constraints: Constraints,
 }
@@ -58,7 +59,8 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
     nodes
 }
 
-/// Plans migrations from `sources` to `targets`, and returns their total gain net of their prices.
+/// Plans migrations from the contended nodes `sources` to `targets`. Returns the total reduction in
+/// contention cost, minus the cost of the migrations.
 pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], targets: &[&'a Node]) -> f32 {
     // Costs are never negative, so their bit patterns sort like their values.
     let entry = |planner: &Planner<'_>, at: usize| {
@@ -103,7 +105,7 @@ fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a 
     None
 }
 
-/// Returns the migratable tasks whose departure would lower the node's cost the most.
+/// Returns the migratable tasks whose departure would lower the node's contention cost the most.
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
     let relief = |task: &'a Task| {
         let measured = planner.snapshot.loads().task(&task.id)?;
@@ -126,7 +128,8 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     ends.filter_map(movable).take(CANDIDATE_TASKS + 4).collect()
 }
 
-/// Returns the (gain, task, target) combinations whose gain exceeds the migration's price, best first.
+/// Returns the (gain, task, target node) combinations whose migration would save more contention cost than it
+/// costs itself, best first.
 fn gainful_pairs<'a, 'c>(
     planner: &Planner<'a>,
     source: &NodeLoad,
@@ -150,14 +153,14 @@ fn gainful_pairs<'a, 'c>(
     pairs
 }
 
-/// Whether `target` may take load from `source`. A saturated node's real demand is unknown, so it is used
-/// only to relieve a memory shortage.
+/// Whether the node `target` may take load from the node `source`. The real demand on a node with saturated
+/// CPUs is unknown, so it is a target only to relieve a memory shortage.
 fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Whether a candidate may migrate to `target`. Placement rules and spread outrank load, unless the source
-/// risks an OOM kill.
+/// Whether a candidate task may migrate to the node `target`. Placement rules and spread outrank load, unless
+/// the source node risks an OOM kill.
 fn admits(
     planner: &Planner<'_>,
     one: &Candidate<'_>,

@@ -14,7 +14,8 @@ use dray_model::{Node, Task, TaskPhase, Template, Workload, WorkloadName};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// Number of recent migrations at which a task is no longer migrated for a soft rule.
+/// Number of recent migrations at which a task is no longer migrated for a soft placement rule, such as a
+/// preferred node or spread.
 const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
@@ -185,8 +186,9 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     })
 }
 
-/// Finds a node that meets the task's soft rules better. User-defined rules outrank load, but the default
-/// spread across nodes never selects a contended node.
+/// Finds a node that meets the task's soft placement rules (preferred nodes and spread) better than its
+/// current one. User-defined rules outrank load, but the default spread across nodes never selects a
+/// contended node.
 fn better_node<'a>(
     planner: &Planner<'a>,
     ranking: &Ranking<'a>,

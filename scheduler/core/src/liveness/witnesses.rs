@@ -1,4 +1,5 @@
-//! Chooses the witness nodes.
+//! Chooses the witness nodes, which agents query before renewing their own leases while there is no Raft
+//! leader.
 use crate::hash::digest;
 use crate::state::State;
 use crate::witness::WITNESS_COUNT;
@@ -6,8 +7,9 @@ use dray_model::ids::NodeName;
 use dray_model::{Liveness, Node};
 use std::collections::BTreeSet;
 
-/// Proposes a new witness set, or `None` if the current one is as good. Healthy members stay, and vacancies
-/// are filled in a deterministic pseudo-random order.
+/// Proposes a new set of witness nodes (which agents query while there is no leader), or `None` if the
+/// current one is as good. Healthy members stay, and vacancies are filled in a deterministic pseudo-random
+/// order.
 pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     let witness_sets = state.witnesses();
     let is_fit = |node: &Node| node.liveness == Liveness::Ready && !node.deleting;

@@ -11,11 +11,12 @@ use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories
 use dray_model::{Node, Task, TaskPhase};
 use std::collections::BTreeMap;
 
-/// Age at which a node's last report is stale, which excludes the node from balancing.
+/// Age at which a node's last resource usage report is stale, which excludes the node from balancing.
 const REPORT_STALE_MS: u64 = 3 * REPORT_INTERVAL_MS;
-/// Minimum interval between a node's reports. More frequent reports are dropped.
+/// Minimum interval between a node's resource usage reports. More frequent reports are dropped.
 const REPORT_GAP_MS: u64 = 1_000;
-/// How far ahead memory growth is extrapolated: about the time that a decision and a migration take.
+/// How far ahead a task's memory growth is extrapolated: about the time that a balancing decision and a
+/// migration take.
 const LOOKAHEAD_S: f32 = 30.0;
 /// Cap on extrapolated memory growth, as a fraction of the node's memory.
 const GROWTH_MAX: f32 = 0.25;
@@ -37,8 +38,8 @@ struct LastReport {
 }
 
 impl Metrics {
-    /// Records a node's usage report, along with the histories that its agent has kept. Returns the histories
-    /// of tasks that have migrated to the node, for its agent to keep from now on.
+    /// Records a node's resource usage report, along with the usage histories that its agent has kept.
+    /// Returns the histories of tasks that have migrated to the node, for its agent to keep from now on.
     pub fn record(
         &mut self,
         state: &State,
@@ -101,7 +102,7 @@ impl Metrics {
             .filter_map(|task| Some((&task.id, &self.tasks.get(&task.id)?.1)))
     }
 
-    /// Returns a node's total usage. `None` if the node's last report is stale.
+    /// Returns a node's total CPU and memory usage. `None` if the node's last usage report is stale.
     pub fn total(&self, node: &NodeName, now_ms: u64) -> Option<TaskUsage> {
         self.recent(node, now_ms).map(|last| last.total)
     }

@@ -15,7 +15,7 @@ use dray_model::{DesiredState, Liveness, Task, TaskPhase};
 pub(crate) struct CheckpointPlan {
     /// The node that runs the task.
     pub(crate) node: NodeName,
-    /// How it is done.
+    /// The migration parameters, such as mode and timeout, with which the checkpoint is taken.
     pub(crate) params: MigrationParams,
 }
 

@@ -10,7 +10,7 @@ use dray_model::placement::{Affinity, TopologySpread};
 use dray_model::{Liveness, MemoryBytes, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One task's requirements and placement rules, resolved against a cluster snapshot.
+/// One task's requirements and placement rules, resolved against the planner's view of where other tasks run.
 #[derive(Debug, Clone)]
 pub(crate) struct Constraints {
     pub(crate) needs: TaskRequirements,
@@ -18,7 +18,8 @@ pub(crate) struct Constraints {
     workload: WorkloadName,
     /// Workloads with anti-affinity to or from this task's workload.
     avoided: BTreeSet<WorkloadName>,
-    /// Workloads in the task's `affinity.with` that have a task to co-locate with.
+    /// Workloads that the task must run with (`affinity.with`) and that currently have a task to co-locate
+    /// with.
     partners: Vec<WorkloadName>,
     /// Workloads whose `affinity.with` names this task's workload.
     followers: Vec<WorkloadName>,
@@ -26,7 +27,7 @@ pub(crate) struct Constraints {
     domains: Vec<(TopologySpread, BTreeMap<String, u64>)>,
 }
 
-/// How well a node meets a task's soft rules. Lower is better.
+/// How well a node meets a task's soft placement rules (preferred nodes and spread). Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SoftRuleScore {
     pub(crate) unmet_preferences: usize,
@@ -37,15 +38,16 @@ pub(crate) struct SoftRuleScore {
 }
 
 impl SoftRuleScore {
-    /// Returns the part of the score that outranks load: the user's rules, and whether the node already runs
-    /// a replica of the workload.
+    /// Returns the part of a node's placement score that outranks load: the user's soft rules, and whether
+    /// the node already runs a task of the same workload.
     pub(crate) fn above_load(self) -> (usize, u64, bool) {
         (self.unmet_preferences, self.in_domains, self.siblings > 0)
     }
 }
 
 impl Constraints {
-    /// Resolves the constraints of a task. Its demand is estimated from its resource requests.
+    /// Resolves the placement constraints of a task. Its CPU and memory demand is estimated from its resource
+    /// requests.
     pub(crate) fn new(
         snapshot: &ClusterSnapshot<'_>,
         workload: &WorkloadName,
@@ -88,8 +90,8 @@ impl Constraints {
         new
     }
 
-    /// Counts the workload's other tasks per topology domain. Domains without an eligible node are left out,
-    /// or a strict rule would wait for them forever.
+    /// Counts the workload's other tasks per topology domain (zone, rack and so on). Domains without an
+    /// eligible node are left out, or a strict spread rule would wait for them forever.
     fn count_domains(&self, snapshot: &ClusterSnapshot<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
         for node in snapshot.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
@@ -111,7 +113,7 @@ impl Constraints {
         !self.domains.is_empty()
     }
 
-    /// Reserves capacity for the task on a node in the snapshot.
+    /// Reserves capacity for the task on a node in the planner's working copy of the cluster.
     pub(crate) fn reserve(&self, snapshot: &mut ClusterSnapshot<'_>, node: &NodeName) {
         let claim = ResourceClaim {
             workload: &self.workload,
@@ -122,15 +124,15 @@ impl Constraints {
         snapshot.held.insert(self.workload.clone());
     }
 
-    /// Whether the task's rules count a task that is only planned. `apply` would validate a migration without
-    /// that task.
+    /// Whether the task's affinity or spread rules count another task whose placement is only planned. That
+    /// task isn't in the replicated state yet, so `apply` would validate this task's migration without it.
     pub(crate) fn counts_held_task(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
         self.partners.iter().any(|partner| snapshot.held.contains(partner))
             || (self.has_domains() && snapshot.held.contains(&self.workload))
     }
 
-    /// Reserves capacity for the task on a node where it fits after pending departures, and returns that
-    /// node.
+    /// Reserves capacity for the task on a node where it will fit once the tasks that are leaving that node
+    /// are gone, and returns that node.
     pub(crate) fn reserve_after_departures<'a>(
         &self,
         snapshot: &mut ClusterSnapshot<'a>,
@@ -142,9 +144,9 @@ impl Constraints {
         Some(&node.name)
     }
 
-    /// Reserves capacity on the task's nominated node, where other tasks were preempted for it, and returns
-    /// when the task fits there. The task waits for that node because capacity elsewhere may have been freed
-    /// for another task.
+    /// Reserves capacity on the task's nominated node, where other tasks were preempted for it. Returns the
+    /// node, and whether the task fits now or only once they have left. The task waits for that node because
+    /// capacity elsewhere may have been freed for another task.
     pub(crate) fn reserve_nominated<'a>(
         &self,
         snapshot: &mut ClusterSnapshot<'a>,
@@ -194,7 +196,7 @@ impl Constraints {
         }
     }
 
-    /// Checks that the task's current node still meets its hard rules.
+    /// Checks that the task's current node still meets the task's hard placement rules.
     pub(crate) fn check_current_node(
         &self,
         snapshot: &ClusterSnapshot<'_>,
@@ -268,7 +270,8 @@ impl Constraints {
         Ok(())
     }
 
-    /// Scores a node by the task's soft rules. A node without a spread rule's label ranks below all domains.
+    /// Scores a node by the task's soft placement rules (preferred nodes and spread). A node that lacks a
+    /// topology spread rule's label ranks below all nodes that have it.
     pub(crate) fn fit(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> SoftRuleScore {
         let labels = &node.info.labels;
         let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels.get(&rule.key)
@@ -296,7 +299,7 @@ impl Constraints {
     }
 }
 
-/// Rounds down to whole MiB for display.
+/// Rounds a byte count down to whole MiB for display.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub(crate) fn mebibytes(bytes: f32) -> MemoryBytes {
     MemoryBytes(bytes as u64 >> 20 << 20)

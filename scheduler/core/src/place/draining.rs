@@ -15,9 +15,10 @@ use std::cmp::Reverse;
 /// The expected outcome of draining a node, given the current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainPlan {
-    /// Tasks, and slots with idle volumes, that will leave the node.
+    /// Tasks that will leave the drained node, and slots (task names) whose volumes will leave it although no
+    /// task is using them.
     pub leaving: Vec<TaskId>,
-    /// Tasks and slots that can't leave the node, with the reasons.
+    /// Tasks, and idle volumes named by their task, that can't leave the drained node, with the reasons.
     pub blocked: Vec<BlockedTask>,
 }
 
@@ -41,8 +42,8 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     plan
 }
 
-/// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. The largest come
-/// first, while there is still capacity for them.
+/// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. Those that need the
+/// most memory come first, while other nodes still have capacity for them.
 pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
     let mut tasks: Vec<_> =
         state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_daemon_task(task)).collect();
@@ -50,8 +51,8 @@ pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
     tasks
 }
 
-/// Returns the slots on a draining node whose volumes no running task will migrate, each with its blocker, if
-/// any.
+/// Returns the slots (task names) on a draining node whose volumes must move on their own because no running
+/// task will take them along, each with the reason why they can't move, if any.
 fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<String>)> {
     let idle = VolumeGroup::on_node(state, node).filter(|group| group.is_idle() && group.must_leave());
     let blocker = |group: &VolumeGroup<'_>| {

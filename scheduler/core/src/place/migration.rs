@@ -27,7 +27,7 @@ pub struct MigrationRequest<'a> {
     pub task: &'a TaskId,
     /// The target node. `None` selects the best node.
     pub target: Option<&'a NodeName>,
-    /// Overrides of the workload's migration policy.
+    /// Settings that override the workload's migration policy for this migration only.
     pub overrides: &'a MigrationOverrides,
 }
 

@@ -28,8 +28,8 @@ pub(super) fn migration_params(
     }
 }
 
-/// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself. Mode `never`
-/// doesn't prevent a checkpoint, and post-copy is never used.
+/// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself. The
+/// migration mode `never` doesn't prevent a checkpoint, and post-copy is never used.
 pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -> MigrationParams {
     let mode = match policy.mode {
         MigrationMode::Never | MigrationMode::Auto => MigrationMode::Auto,
@@ -78,7 +78,7 @@ pub(super) fn check_target(
     Ok(())
 }
 
-/// Maximum number of missing CPU features listed in a blocker.
+/// Maximum number of missing CPU features to list when explaining why a node can't be a migration's target.
 const LISTED_FEATURES_MAX: usize = 4;
 
 #[cfg(test)]

@@ -17,20 +17,22 @@ use std::collections::BTreeMap;
 struct Score<'a> {
     /// Whether migrating to this node would freeze the task for the whole transfer (no pre-copy).
     needs_stop_copy: bool,
-    /// See [`super::SoftRuleScore::above_load`].
+    /// The node's score under the soft placement rules, which outrank load. See
+    /// [`super::SoftRuleScore::above_load`].
     rules: (usize, u64, bool),
     /// Whether no task on the node is waiting to be co-located with this task.
     is_unawaited: bool,
-    /// The contention that the task would add, in hundredths of a core.
+    /// The resource contention that the task would add to the node, in hundredths of a CPU core.
     added_cost: u64,
-    /// Whether the task would bring an empty node into use in `consolidate` mode.
+    /// Whether the task would bring an empty node into use while the balancer is in `consolidate` mode
+    /// (packing tasks onto few nodes).
     activates_node: bool,
     /// Number of the workload's tasks on the node. Fewer is better, to limit the impact of losing the node.
     siblings: u64,
     /// Whether the leader is currently missing the node's heartbeats.
     is_silent: bool,
-    /// Free amount of the counted resources that the task needs. These are bin-packed, so that whole nodes
-    /// stay free for large tasks.
+    /// The node's free amount of the counted resources (like Kubernetes' extended resources) that the task
+    /// needs. These are bin-packed, so that whole nodes stay free for large tasks.
     counted_free: u64,
     /// Utilization of the node's scarcest resource with the task added, in thousandths: by reservations or by
     /// usage, whichever is higher.
@@ -72,9 +74,9 @@ impl<'a> Ranking<'a> {
         self.nodes.values().copied()
     }
 
-    /// Reserves the best node for one task, and re-scores that node for the next task. Returns `None` if the
-    /// best node is missing heartbeats: the task waits until the node responds or is marked silent in the
-    /// Raft log.
+    /// Reserves capacity on the best node for one task, and re-scores that node for the next task. Returns
+    /// `None` if the best node is missing heartbeats: the task waits until the node responds or the Raft log
+    /// records it as unresponsive.
     pub(crate) fn reserve_best(&mut self, snapshot: &mut ClusterSnapshot<'a>) -> Option<NodeName> {
         if self.nodes.first_key_value()?.0.is_silent {
             return None;
@@ -87,13 +89,13 @@ impl<'a> Ranking<'a> {
         Some(node.name.clone())
     }
 
-    /// Returns the reasons why the other nodes were filtered out.
+    /// Returns the reasons why the infeasible nodes were filtered out of the ranking.
     pub(crate) fn tally(&self) -> &FilterSummary {
         &self.tally
     }
 }
 
-/// Scores a node, or returns the blocker that filters it out.
+/// Scores a node for placing a task, or returns the reason why the task can't run there.
 fn score<'a>(
     snapshot: &ClusterSnapshot<'_>,
     node: &'a Node,

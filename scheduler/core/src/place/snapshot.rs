@@ -1,4 +1,5 @@
-//! A projection of the cluster after all steps planned so far.
+//! A projection of the cluster as it will be once the placements and migrations planned so far are carried
+//! out.
 //!
 //! A migrating task reserves capacity on both source and target, because the migration may be aborted. Its
 //! load counts only on the target.
@@ -17,13 +18,14 @@ pub struct ClusterSnapshot<'a> {
     state: &'a State,
     loads: &'a ClusterLoad,
     silent: Option<&'a BTreeSet<NodeName>>,
-    /// Reservations that the plan adds to each node.
+    /// Resource reservations that the planned placements and migrations add to each node.
     arriving: BTreeMap<NodeName, NodeAllocation>,
-    /// Reservations about to leave each node, through the plan or an in-progress migration.
+    /// Resource reservations about to leave each node, because of a planned step or an in-progress migration.
     leaving: BTreeMap<NodeName, NodeAllocation>,
-    /// Node loads that the plan has changed.
+    /// Projected load of each node that the planned steps affect.
     changed_loads: BTreeMap<NodeName, NodeLoad>,
-    /// Workloads for which the plan reserves capacity that isn't in the Raft log yet.
+    /// Workloads for whose pending tasks the planner has set aside node capacity that the Raft log doesn't
+    /// record yet.
     pub(super) held: BTreeSet<WorkloadName>,
     has_removed_stopping: bool,
 }
@@ -36,14 +38,14 @@ pub(crate) enum Horizon {
 }
 
 impl<'a> ClusterSnapshot<'a> {
-    /// Creates a snapshot with no planned changes and no usage metrics.
+    /// Creates a view of the cluster with no planned changes and no usage metrics.
     pub fn new(state: &'a State) -> ClusterSnapshot<'a> {
         static UNKNOWN: ClusterLoad =
             ClusterLoad { nodes: BTreeMap::new(), tasks: Vec::new(), last_migration: None };
         ClusterSnapshot::with_loads(state, &UNKNOWN)
     }
 
-    /// Creates a snapshot with measured loads and no planned changes.
+    /// Creates a view of the cluster with measured node and task loads, and no planned changes.
     pub fn with_loads(state: &'a State, loads: &'a ClusterLoad) -> ClusterSnapshot<'a> {
         let mut leaving = BTreeMap::<_, NodeAllocation>::new();
         for migration in state.migrations().values().filter(|m| m.is_undecided()) {
@@ -87,7 +89,7 @@ impl<'a> ClusterSnapshot<'a> {
         self.state
     }
 
-    /// Returns the measured loads without planned changes.
+    /// Returns the measured node and task loads, without planned changes.
     pub(crate) fn loads(&self) -> &'a ClusterLoad {
         self.loads
     }
@@ -96,13 +98,14 @@ impl<'a> ClusterSnapshot<'a> {
         self.silent.is_some_and(|silent| silent.contains(node))
     }
 
-    /// Plans a task's arrival on a node.
+    /// Adds a task's reservations and load to a node, in this projection of the cluster.
     pub(crate) fn add(&mut self, node: &NodeName, claim: ResourceClaim<'_>, demand: &Demand) {
         self.arriving.entry(node.clone()).or_default().add(claim);
         self.update_load(node, |load| load.with(demand));
     }
 
-    /// Plans a task's departure from its node.
+    /// Marks a task's reservations as leaving its node and subtracts its load, in this projection of the
+    /// cluster.
     pub(crate) fn remove(&mut self, task: &Task) {
         let Some(node) = &task.node else { return };
         self.leaving.entry(node.clone()).or_default().add(self.state.claim(task));
@@ -111,7 +114,7 @@ impl<'a> ClusterSnapshot<'a> {
         }
     }
 
-    /// Plans a migration.
+    /// Applies a planned migration of `task` to this projection of the cluster.
     pub(crate) fn migrate(&mut self, task: &Task, target: &NodeName) {
         let claim = ResourceClaim { amounts: self.state.needs(&task.id), ..self.state.claim(task) };
         self.add(target, claim, &self.demand(task));
@@ -153,7 +156,8 @@ impl<'a> ClusterSnapshot<'a> {
         self.changed_loads
     }
 
-    /// Returns a task's measured demand, or its resource requests if it has no metrics.
+    /// Returns a task's measured resource usage, or an estimate from its resource requests if it has no
+    /// metrics.
     pub(crate) fn demand(&self, task: &Task) -> Demand {
         let guess = || Demand::steady(Reservation::of_requests(self.state.claim(task).amounts).weight);
         self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
@@ -175,7 +179,7 @@ impl<'a> ClusterSnapshot<'a> {
         present.plus(arriving).minus(leaving)
     }
 
-    /// Returns the free amount of a counted resource on a node.
+    /// Returns the free amount of a counted resource (like a Kubernetes extended resource) on a node.
     pub(super) fn free_count(&self, node: &Node, resource: &str, when: Horizon) -> u64 {
         let offered = node.info.capabilities.counted.get(resource).copied().unwrap_or(0);
         offered.saturating_sub(self.sum(&node.name, when, |part| part.counted.get(resource).copied()))
@@ -186,7 +190,8 @@ impl<'a> ClusterSnapshot<'a> {
         self.sum(node, when, |part| part.workloads.get(workload).copied())
     }
 
-    /// Returns the workloads that have a task on a node after all departures. May contain duplicates.
+    /// Returns the workloads that will have a task on a node once the tasks that are leaving it have gone.
+    /// May contain duplicates.
     pub(crate) fn workloads_on(&self, node: &NodeName) -> impl Iterator<Item = &WorkloadName> {
         let parts = [self.state.usage(node)].into_iter().chain(self.arriving.get(node));
         parts
@@ -194,7 +199,7 @@ impl<'a> ClusterSnapshot<'a> {
             .filter(|name| self.count(node, name, Horizon::AfterDepartures) > 0)
     }
 
-    /// Whether the plan adds a task of a workload to any node.
+    /// Whether the steps planned so far add a task of `workload` to any node.
     pub(super) fn adds(&self, workload: &WorkloadName) -> bool {
         self.arriving.values().any(|part| part.workloads.contains_key(workload))
     }

@@ -6,8 +6,8 @@ use dray_model::ids::NodeName;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Placement blockers of all nodes, counted by kind. For an insufficient resource, keeps the blocker of the
-/// node with the most free.
+/// The reasons why nodes can't take a task, counted by kind. For an insufficient resource, keeps the figures
+/// of the node that has the most of it free.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterSummary {
     nodes: usize,
@@ -51,8 +51,8 @@ fn is_amount(blocker: &PlacementBlocker) -> bool {
     )
 }
 
-/// Returns a blocker's grouping key: its display order, and the detail that distinguishes blockers of the
-/// same kind.
+/// Returns the key by which reasons for filtering out a node are grouped: the display order, and the detail
+/// that distinguishes reasons of the same kind.
 fn group_key(blocker: &PlacementBlocker) -> (u8, String) {
     match blocker {
         PlacementBlocker::Lost => (0, String::new()),
@@ -86,7 +86,7 @@ fn group_key(blocker: &PlacementBlocker) -> (u8, String) {
     }
 }
 
-/// Formats a blocker as one item of the summary.
+/// Formats the reason why a node was filtered out, as one item of a `0/3 nodes: ...` summary.
 fn describe(blocker: &PlacementBlocker) -> String {
     match blocker {
         PlacementBlocker::Lost => "lost".into(),

@@ -9,8 +9,8 @@ use dray_model::ids::{CheckpointName, WorkloadName};
 use dray_model::{Task, Workload};
 use std::collections::BTreeMap;
 
-/// Computes pending reasons for many tasks of one state. A workload's tasks are usually pending for the same
-/// reason, so the reason is cached per workload.
+/// Explains why tasks are pending, for many tasks in the same cluster state. A workload's tasks are usually
+/// pending for the same reason, so the reason is cached per workload.
 #[derive(Debug)]
 pub struct PendingReasons<'a> {
     state: &'a State,

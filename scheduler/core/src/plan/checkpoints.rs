@@ -23,7 +23,7 @@ pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
     }
 }
 
-/// Checkpoints created by a policy, grouped by task, newest last.
+/// Periodic checkpoints created by a workload's checkpoint policy, grouped by task, newest last.
 type PolicyCheckpoints<'a> = BTreeMap<&'a TaskId, Vec<&'a Checkpoint>>;
 
 /// Starts the periodic checkpoints that are due, at most one at a time per node.
@@ -40,8 +40,9 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
     }
 }
 
-/// Deletes policy-created checkpoints of deleted tasks, and those beyond the policy's `keep` count.
-/// Checkpoints that can't currently be restored don't count towards `keep` and aren't pruned for it.
+/// Deletes the periodic checkpoints of deleted tasks, and those beyond the checkpoint policy's `keep` count.
+/// Checkpoints that can't currently be restored don't count towards `keep`, and are never deleted for
+/// exceeding it.
 pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     let restored: BTreeSet<_> = state.restoring().map(|(_, checkpoint)| checkpoint).collect();
     let mut delete = |checkpoint: &Checkpoint, reason: String| {
@@ -63,7 +64,7 @@ pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     }
 }
 
-/// Releases checkpoint files on nodes that no longer need to hold them.
+/// Plans the release of surplus copies of checkpoint files, on nodes that no longer need to store them.
 pub(super) fn plan_releases(state: &State, plan: &mut Plan) {
     if !over_replicated(state).is_empty() {
         plan.push(Op::ReleaseFiles, "all intended holders have the checkpoint files");
@@ -131,8 +132,8 @@ fn plan_next(
     true
 }
 
-/// Returns the base for an incremental checkpoint: the last ready checkpoint, if it has the task's current
-/// revision and node and its chain isn't too long.
+/// Returns the checkpoint that the next incremental checkpoint builds on: the last ready one, if it has the
+/// task's current revision and node, and its chain of incremental checkpoints isn't too long.
 fn base(
     state: &State,
     task: &Task,

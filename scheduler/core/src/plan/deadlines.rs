@@ -7,11 +7,13 @@ use crate::state::State;
 use dray_model::{Liveness, Migration, MigrationPhase};
 use std::time::Duration;
 
-/// How long the target has, after the source is lost, to report that it received all data.
+/// How long a migration's target node has, after the source node is lost, to report that it received all
+/// data.
 const SOURCE_LOST_MAX_MS: u64 = 20_000;
 
-/// Forces or aborts each undecided migration that is past its deadline, and aborts those whose source is
-/// lost. Committed and aborted migrations have no deadline, because their task has exactly one owner.
+/// Forces completion of, or aborts, each migration that is past its deadline, and aborts those whose source
+/// node is lost. Migrations that are already committed or aborted have no deadline, because it is settled
+/// which node owns their task.
 pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
     for members in migration_group::undecided(state) {
         if let Some(orphaned) = members.iter().find(|m| is_source_lost_too_long(state, m, now_ms)) {

@@ -12,8 +12,8 @@ use dray_model::update::TaskFailure;
 use dray_model::{DesiredState, Task, TaskPhase, Workload};
 use std::time::Duration;
 
-/// How long a node may retry starting a job's task before the run fails. The cause may be transient, or
-/// permanent such as a command missing from the image.
+/// How long a node may retry starting a job's task before the job run fails. The cause may be transient, or
+/// permanent such as a command missing from the container image.
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
@@ -50,7 +50,7 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     plan.tasks.extend(slots.map(|slot| TaskId { workload: workload.name.clone(), slot }));
 }
 
-/// Returns the failure if a task has failed permanently, which fails its job.
+/// Returns the failure if a job's task has failed permanently, which fails the whole job run.
 fn task_failure(state: &State, task: &Task, now_ms: u64) -> Option<TaskFailure> {
     let TaskStatus { phase, last_exit, restarts, message, last_transition_ms, .. } = &task.observed;
     let tried = Duration::from_millis(now_ms.saturating_sub(*last_transition_ms));
@@ -71,7 +71,7 @@ fn failure(task: &TaskId, reason: String) -> TaskFailure {
     TaskFailure { task: task.clone(), reason, last_logs: String::new() }
 }
 
-/// Returns a failure message if a run has exceeded its `activeDeadline`.
+/// Returns a failure message if a job run has exceeded its `activeDeadline`.
 fn deadline_failure(workload: &Workload, run: &JobRun, now_ms: u64) -> Option<String> {
     let deadline = workload.spec.job.as_ref()?.active_deadline?;
     let passed = Duration::from_millis(now_ms.saturating_sub(run.started_ms));
@@ -116,7 +116,8 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     }
 }
 
-/// Stops the tasks of an earlier run once a new run has started. They are then placed again for the new run.
+/// Stops the tasks of a job's earlier run once a new run has started. They are then placed again for the new
+/// run.
 fn plan_superseded(state: &State, workload: &Workload, plan: &mut Plan) {
     let is_former = |task: &&Task| {
         task.revision != workload.revision && task.desired == DesiredState::Run && !state.is_vacant(task)

@@ -10,8 +10,8 @@ use crate::state::State;
 use dray_model::{Task, TaskPhase, Workload};
 use std::cmp::Reverse;
 
-/// Maximum number of nodes that one plan scores for a workload whose tasks each need a fresh ranking.
-/// Remaining tasks go into the next plan.
+/// Bounds planning time for a workload whose placement rules require ranking all nodes again for each task:
+/// the maximum number of node scores per reconciliation pass. Remaining tasks are placed in the next pass.
 const RANKED_NODES_MAX: usize = 20_000;
 
 pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut Plan) {

@@ -1,5 +1,6 @@
-//! The migration queue. Migrations that share a node or link start in request order, so that none starves. A
-//! migration that waits only for its link doesn't block other migrations from using its nodes.
+//! The migration queue, which enforces the limits on concurrent migrations per node and per link (pair of
+//! nodes). Migrations that share a node or link start in request order, so that none starves. A migration
+//! that waits only for its link doesn't block other migrations from using its nodes.
 
 use super::{Plan, PlannerConfig};
 use crate::command::Op;

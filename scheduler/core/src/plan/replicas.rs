@@ -1,5 +1,5 @@
-//! Keeps one task in each desired slot: creates missing tasks, stops surplus ones, and removes them once
-//! stopped.
+//! Keeps one task in each of a workload's slots (replica ordinals): creates missing tasks, stops surplus
+//! ones, and removes them once stopped.
 
 use super::Plan;
 use crate::command::Op;
@@ -50,7 +50,8 @@ fn surplus_reason(workload: &Workload) -> String {
     }
 }
 
-/// Removes a task that no node may run, or else asks its node to stop it.
+/// Removes a surplus task's record if no node has the right to run the task. Otherwise asks its node to stop
+/// it first.
 fn plan_removal(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
     if state.is_vacant(task) {
         plan.push_for(&task.id, Op::RemoveTask { task: task.id.clone() }, reason);

@@ -1,6 +1,6 @@
-//! Plans volume replication for consistency groups: places required replicas, removes unneeded ones, reports
-//! replication lag, and fails tasks over to replicas. An idle group leaves its node the same way: it is
-//! replicated, and the replica is promoted.
+//! Plans volume replication for volume groups (all volumes of one task): places required volume replicas,
+//! removes unneeded ones, reports replication lag, and fails tasks over to replicas. Volumes that no task is
+//! using leave their node the same way: they are replicated, and the replica is promoted to primary.
 
 use super::{Plan, PlannerConfig};
 use crate::command::Op;
@@ -81,8 +81,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         }
     }
 
-    /// Plans the next step of migrating an idle group to another node. Returns `false` if no node can hold
-    /// the group.
+    /// Plans the next step of migrating a group of volumes that no task is using to another node. Returns
+    /// `false` if no node can hold the volumes.
     fn plan_idle_migration(&mut self, group: &VolumeGroup<'a>) -> bool {
         let id = group.first().id.clone();
         let reason = format!("migrating the volume off {}", group.first().node);
@@ -95,8 +95,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         true
     }
 
-    /// Keeps a replica on a usable node, and records an error if the replica is missing or lags too far
-    /// behind.
+    /// Keeps a volume group's replica on a usable node, and records an error if the replica is missing or
+    /// lags too far behind.
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
         let (id, target) = (group.first().id.clone(), self.target(group));
         let is_usable = |node: &Node| {
@@ -125,8 +125,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         }
     }
 
-    /// Returns a replication problem that is visible in the cluster state. Transfer errors are reported by
-    /// the agents instead.
+    /// Returns a volume replication problem that is visible in the cluster state: a missing or lagging
+    /// replica. Transfer errors are reported by the node agents instead.
     fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
         let Some(target) = self.target(group) else {
             return Some("no other schedulable node has enough disk space for a replica".into());
@@ -149,8 +149,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         self.state.node(group.replica_node()?)
     }
 
-    /// Chooses the node for a replica. Prefers nodes that could run the task, then those with a partial
-    /// replica, then those with the fewest replicas.
+    /// Chooses the node for a volume replica. Prefers nodes that could run the volume's task, then those with
+    /// a partial replica, then those with the fewest volume replicas.
     fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
         let state = self.state;
         let counts = self.counts.get_or_insert_with(|| count_replicas(state));

@@ -1,4 +1,4 @@
-//! Rolling updates: replaces a workload's tasks in batches, highest slot first. The next batch starts only
+//! Rolling updates: replaces a workload's tasks in batches, highest ordinal first. The next batch starts only
 //! when the previous one is steady, meaning ready for `minReady`.
 //!
 //! ```text
@@ -60,27 +60,27 @@ fn plan_update<'a>(update: &Update<'a>, budgets: &mut DisruptionBudgets<'a>, pla
 
 /// The next action in a rolling update.
 enum UpdateAction<'a> {
-    /// Do nothing until the state changes or time passes.
+    /// The rolling update does nothing until the cluster state changes or time passes.
     Wait,
     /// Stop these tasks, so that they are placed again at the new revision.
     Replace(Vec<&'a Task>),
-    /// The update is complete.
+    /// The rolling update is complete.
     Settle,
     /// A task of the new revision has failed.
     Fail(TaskFailure),
 }
 
-/// The status of one slot during a rolling update.
+/// The status of one of a workload's tasks during a rolling update.
 enum SlotStatus<'a> {
     /// The task runs an old revision and can be replaced.
     Old { task: &'a Task, ready: bool },
     /// The task runs an old revision and is migrating. It isn't replaced until the migration finishes.
     Migrating,
-    /// The task is being replaced, or hasn't been ready for long enough.
+    /// The task is being replaced by the rolling update, or hasn't been ready for `minReady` yet.
     Progressing,
-    /// The task needs no further action.
+    /// The rolling update has nothing more to do for this task.
     Steady,
-    /// The new revision has failed in this slot.
+    /// The task has failed at the workload's new revision.
     Failed(TaskFailure),
 }
 
@@ -151,9 +151,9 @@ impl<'a> Update<'a> {
         })
     }
 
-    /// Chooses the tasks to replace. Tasks that aren't running serve no traffic and are all replaced at once.
-    /// Running tasks are replaced in batches, unready ones first, but not all at once because they may only
-    /// be overloaded.
+    /// Chooses the tasks that a rolling update replaces next. Tasks that aren't running serve no traffic and
+    /// are all replaced at once. Running tasks are replaced in batches, unready ones first. Even those go in
+    /// batches, because they may only be overloaded and still serve traffic.
     fn replace(&self, old: &[(&'a Task, bool)], progressing: u32) -> UpdateAction<'a> {
         let ended: Vec<&Task> = old
             .iter()
@@ -174,13 +174,13 @@ impl<'a> Update<'a> {
         if chosen.is_empty() { UpdateAction::Wait } else { UpdateAction::Replace(chosen) }
     }
 
-    /// Whether a task is a surge task, which exists only during the update.
+    /// Whether a task is a surge task: an extra replica that exists only during a rolling update.
     fn is_surge(&self, task: &Task) -> bool {
         self.workload.surge() > 0 && task.id.slot >= self.workload.spec.replicas
     }
 
-    /// Whether a daemon task's node is lost or has never had capacity for it. The update doesn't wait for
-    /// such tasks.
+    /// Whether a daemon task's node is lost or has never had capacity for it. A rolling update doesn't wait
+    /// for such tasks.
     fn is_unavailable_daemon(&self, task: &Task) -> bool {
         let Some(seat) = self.workload.daemon_slots.get(&task.id.slot) else { return false };
         let is_lost = self.state.node(seat).is_none_or(|node| node.liveness == Liveness::Lost);
@@ -285,7 +285,8 @@ impl<'a> Update<'a> {
     }
 }
 
-/// Returns the status of a task of the current revision when no [`Rollout`] tracks readiness.
+/// Returns the update status of a task of the current revision if the workload has no [`Rollout`] record, in
+/// which case readiness is ignored and running is enough.
 fn status_without_rollout(task: &Task) -> SlotStatus<'static> {
     match task.observed.phase {
         TaskPhase::Running | TaskPhase::Exited => SlotStatus::Steady,

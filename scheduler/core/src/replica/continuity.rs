@@ -14,10 +14,11 @@ const POSITION_BYTES: usize = 32;
 /// The header that precedes every Raft message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// Position of the last command that the sender has applied.
+    /// Raft log position of the last command that the message's sender has applied.
     pub(super) sender: LogPosition,
-    /// A position that the receiver sent earlier and that the sender's log doesn't contain. Only the voter
-    /// that is further ahead can detect such a fork.
+    /// A Raft log position that this message's receiver reported earlier and that the sender's log doesn't
+    /// contain. It tells the receiver that their logs have forked, which only the voter that is further ahead
+    /// can detect.
     pub(super) disputed: Option<LogPosition>,
 }
 
@@ -26,15 +27,17 @@ pub(super) struct Header {
 pub(super) enum Verdict {
     /// Pass the message to Raft.
     Step,
-    /// Drop the message.
+    /// Drop the incoming Raft message.
     Ignore,
-    /// Drop the message, and notify the sender that its position isn't in this log.
+    /// Drop the Raft message, and notify the sender that this voter's log doesn't contain the sender's log
+    /// position.
     Dispute,
-    /// Stop this voter.
+    /// Stop this Raft voter with a fatal error, because its log contradicts the leader's.
     Stop(FatalError),
 }
 
-/// The properties of the local log that messages are checked against.
+/// The properties of the local Raft log that incoming messages are checked against, to detect forked or lost
+/// history.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog<'a> {
     pub(super) identity: &'a ClusterIdentity,
@@ -49,7 +52,7 @@ impl Header {
         numbers.into_iter().flatten().flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Returns the header and the remaining bytes.
+    /// Decodes the header at the start of a Raft message. Returns the header and the remaining bytes.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Header, &[u8])> {
         let (sender, rest) = bytes.split_first_chunk()?;
         let (disputed, rest) = rest.split_first_chunk()?;
@@ -69,8 +72,8 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
     }
 }
 
-/// Decides how to handle a message from the same cluster. If two histories differ, the follower stops and
-/// keeps its data intact.
+/// Decides how to handle a Raft message from the same cluster. If the leader's and a follower's log histories
+/// differ, the follower stops and keeps its data intact.
 pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
     let (kind, leader) = (message.get_msg_type(), message.from);
     let is_from_leader = message.term >= own.term

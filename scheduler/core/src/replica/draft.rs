@@ -1,10 +1,8 @@
-//! Serializes snapshots in the background, because encoding a large state takes longer than the election
-//! timeout.
+//! Serializes Raft snapshots in the background, because encoding a large cluster state takes longer than the
+//! election timeout.
 //!
-//! ```text
-//! snapshot is due --Draft: a copy of the state--> another thread --Finished: its bytes--> the log is
-//! compacted
-//! ```
+//! When a snapshot is due, a copy of the state ([`SnapshotDraft`]) goes to another thread. Its bytes come
+//! back as an [`EncodedSnapshot`], and the Raft log is then compacted.
 
 use super::setup::snapshot_of;
 use crate::codec::{self, EncodeError};
@@ -13,8 +11,8 @@ use prost_raft::Message as _;
 use raft::prelude::{ConfState, Snapshot};
 use std::sync::Arc;
 
-/// A copy of the state as of one log entry, waiting to be serialized. Serialize it on another thread, and
-/// pass the result to [`super::Replica::finish_snapshot`].
+/// A copy of the cluster state as of one Raft log entry, waiting to be serialized into a Raft snapshot.
+/// Serialize it on another thread, and pass the result to [`super::Replica::finish_snapshot`].
 #[derive(Debug)]
 pub struct SnapshotDraft {
     pub(super) tables: StateTables,
@@ -22,17 +20,18 @@ pub struct SnapshotDraft {
     pub(super) voters: ConfState,
 }
 
-/// A serialized snapshot, ready to be stored and sent.
+/// A serialized Raft snapshot, ready to be stored on disk and sent to followers.
 #[derive(Debug)]
 pub struct EncodedSnapshot {
     pub(super) snapshot: Snapshot,
-    /// The bytes that the host will be asked to persist, exposed so that it can write them ahead of time.
+    /// The encoded Raft snapshot. The caller will later be asked to persist these bytes; they are exposed so
+    /// that it can write them to disk ahead of time.
     pub bytes: Arc<Vec<u8>>,
     pub(super) fingerprint: u64,
 }
 
 impl SnapshotDraft {
-    /// Serializes the snapshot. This is slow for a large state.
+    /// Serializes the Raft snapshot. This is slow for a large cluster state.
     pub fn finish(self) -> Result<EncodedSnapshot, EncodeError> {
         let snapshot = snapshot_of(&self.tables, self.term, self.voters)?;
         let fingerprint = codec::fingerprint_of(self.tables)?;

@@ -1,52 +1,56 @@
-//! The outputs of a replica, which the host must perform in order: persist, then send, then respond.
+//! The outputs of the sans-I/O Raft replica, which its caller must perform in order: write to disk, then send
+//! messages, then respond to clients.
 
 use super::SnapshotDraft;
 use crate::outcome::{AffectedNodes, Change, Reply};
 use crate::refusal::Refusal;
 use std::sync::Arc;
 
-/// The work that results from a replica's latest inputs. The host must handle the fields in order, and must
-/// stop if persisting fails.
+/// The I/O work that results from a Raft replica's latest inputs. The caller must handle the fields in order,
+/// and must stop if writing to disk fails.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// A leader's messages to its followers, which may be sent before or while `persist` is written. The
-    /// followers' disks then work in parallel with the leader's (Ongaro's thesis, 10.2.1).
+    /// A Raft leader's messages to its followers, which may be sent before or while the `persist` field is
+    /// written to disk. The followers' disks then work in parallel with the leader's (Ongaro's thesis,
+    /// 10.2.1).
     pub early: Vec<Envelope>,
-    /// The data to make durable before handling the remaining fields.
+    /// The Raft data to write to disk before any messages (except `early` ones) or responses are sent.
     pub persist: Persist,
-    /// Messages to send once `persist` is durable. Losing them is harmless, but sending them earlier is not.
+    /// Raft messages to send once the `persist` field is on disk. Losing them is harmless, but sending them
+    /// earlier is not.
     pub messages: Vec<Envelope>,
-    /// Responses to proposals, to deliver after sending `messages`.
+    /// Responses to Raft proposals, to deliver after the Raft messages in `messages` are sent.
     pub responses: Vec<ProposalResponse>,
-    /// Reads that may now be served from this replica's state.
+    /// Linearizable reads that may now be served from this scheduler's copy of the cluster state.
     pub reads: Vec<ReadResponse>,
-    /// The changes made by each applied entry, for watchers.
+    /// The changes that each applied Raft log entry made to the cluster state, for notifying watchers.
     pub applied: Vec<AppliedEntry>,
-    /// A snapshot that is due, to be serialized in the background.
+    /// A copy of the cluster state if a Raft snapshot is due, to be serialized in the background.
     pub draft: Option<SnapshotDraft>,
-    /// Whether the whole state was replaced by a leader's snapshot. Watchers have then missed changes and
-    /// must resync.
+    /// Whether the whole cluster state was replaced by a Raft snapshot from the leader. Watchers have then
+    /// missed changes and must resync.
     pub restored: bool,
 }
 
-/// The data that must be durable before any other effect. Write it in one transaction, in field order.
+/// The Raft data that must be on disk before the messages and responses that depend on it are sent. Write it
+/// in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Replaces the stored snapshot. For a local snapshot, these are the bytes of [`super::EncodedSnapshot`], which
-    /// the host may have written already.
+    /// Replaces the Raft snapshot on disk. For a snapshot that this scheduler took itself, these are the
+    /// bytes of [`super::EncodedSnapshot`], which the caller may have written already.
     pub snapshot: Option<Arc<Vec<u8>>>,
-    /// Delete all stored entries with a lower index.
+    /// Delete all stored Raft log entries whose index is lower than this.
     pub first_kept: Option<u64>,
-    /// Whether to delete all stored entries.
+    /// Whether to delete all stored Raft log entries.
     pub clear_entries: bool,
-    /// Entries to store, replacing all stored entries from the first one's index onward.
+    /// Raft log entries to store, replacing all stored entries from the first one's index onward.
     pub entries: Vec<LogEntry>,
-    /// Replaces the stored hard state.
+    /// Replaces the stored Raft hard state (term, vote and commit index).
     pub hard_state: Option<Vec<u8>>,
 }
 
 impl Persist {
-    /// Whether there is nothing to store.
+    /// Whether there is no Raft data to write to disk.
     pub fn is_empty(&self) -> bool {
         *self == Persist::default()
     }
@@ -56,57 +60,57 @@ impl Persist {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     pub index: u64,
-    /// Opaque bytes, to be passed back unchanged after a restart.
+    /// The encoded Raft log entry. Storage treats it as opaque, and passes it back unchanged after a restart.
     pub bytes: Vec<u8>,
 }
 
-/// The data that the host has persisted and reads back at startup. It is opaque to the host.
+/// The Raft data that a scheduler reads back from disk at startup. It is opaque to the storage layer.
 #[derive(Debug, Clone, Default)]
 pub struct Recovered {
     pub snapshot: Option<Vec<u8>>,
-    /// The stored entries, in index order.
+    /// The stored Raft log entries, in index order.
     pub entries: Vec<Vec<u8>>,
     pub hard_state: Option<Vec<u8>>,
 }
 
-/// A message to another voter.
+/// An encoded Raft message to another voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     /// The recipient's Raft id.
     pub to: u64,
-    /// The bytes to pass to the recipient's [`super::Replica::step`].
+    /// The encoded Raft message, to pass to the recipient's [`super::Replica::step`].
     pub bytes: Vec<u8>,
-    /// Whether the message contains a snapshot. If so, the host must report the delivery result with
-    /// [`super::Replica::snapshot_sent`].
+    /// Whether the message contains a Raft snapshot. If so, the code that sends it must report the delivery
+    /// result with [`super::Replica::snapshot_sent`].
     pub snapshot: bool,
 }
 
-/// Identifies a pending proposal or read.
+/// Identifies a pending Raft proposal or linearizable read, so that its response can be matched to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// The response to a proposal.
+/// The outcome of a command that was proposed to Raft.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProposalResponse {
     pub ticket: Ticket,
     pub result: Result<AppliedProposal, LeadershipLost>,
 }
 
-/// A proposal that was committed and applied.
+/// A Raft proposal that was committed, and applied to the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedProposal {
-    /// The proposal's log index.
+    /// The index of the proposed command in the Raft log.
     pub index: u64,
     pub result: Result<Reply, Refusal>,
 }
 
-/// Why a proposal or read was interrupted by a change of leader.
+/// Why a Raft proposal or linearizable read was interrupted by a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LeadershipLost {
-    /// Another leader's entry replaced the proposal, so it wasn't applied.
+    /// Another Raft leader's log entry replaced the proposed command, so it wasn't applied.
     #[error("the leader changed; the command was not applied")]
     Dropped,
-    /// This replica lost leadership before it learned the outcome.
+    /// This scheduler lost Raft leadership before it learned the outcome of the proposal or read.
     #[error(
         "the leader changed; the command may or may not have been applied, so retry it with the same request id"
     )]
@@ -117,17 +121,17 @@ pub enum LeadershipLost {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadResponse {
     pub ticket: Ticket,
-    /// The index that a replica must have applied to serve the read, which this replica has. An error if
-    /// leadership was lost.
+    /// The Raft log index that a scheduler must have applied to serve the linearizable read. This scheduler
+    /// has already applied it. An error if leadership was lost.
     pub index: Result<u64, LeadershipLost>,
 }
 
-/// The changes made by one applied log entry.
+/// The changes that one applied Raft log entry made to the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedEntry {
     pub index: u64,
-    /// The objects that the entry wrote or removed.
+    /// The API objects (workloads, tasks and so on) that the Raft log entry wrote or removed.
     pub changes: Vec<Change>,
-    /// The nodes whose assignments may have changed.
+    /// The nodes whose assignments (what each must run and know) the Raft log entry may have changed.
     pub affected: AffectedNodes,
 }

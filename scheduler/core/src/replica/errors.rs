@@ -4,30 +4,30 @@ use crate::codec::{DecodeError, EncodeError};
 use crate::version::ClusterVersion;
 use dray_model::{ClusterCidr, ClusterId};
 
-/// An error starting or bootstrapping a replica.
+/// An error starting or bootstrapping a scheduler's Raft replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Persisted Raft data can't be decoded.
-    #[error("failed to decode the stored {what}")]
+    #[error("failed to decode the stored Raft {what}")]
     Stored {
-        /// The kind of data: snapshot, entry or hard state.
+        /// The kind of Raft data that failed to decode: snapshot, log entry or hard state.
         what: &'static str,
         #[source]
         cause: prost_raft::DecodeError,
     },
-    #[error("failed to decode the state in the stored snapshot")]
+    #[error("failed to decode the cluster state in the stored Raft snapshot")]
     State(#[from] DecodeError),
     /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
     Version(#[from] UnsupportedClusterVersion),
-    /// The configured voters differ from those in the log.
+    /// The configured Raft voters (`[peers]`) differ from those in the Raft log.
     #[error(
         "cluster {cluster} has schedulers {stored:?}, but [peers] lists {configured:?}: editing [peers] doesn't change the \
          cluster's membership; fix [peers] to match"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     VotersMismatch { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
-    /// The configured address range differs from the one in the log.
+    /// The configured IP address range (`cluster_cidr`) differs from the one in the Raft log.
     #[error(
         "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the range can't be changed"
     )]
@@ -36,11 +36,12 @@ pub enum StartError {
     /// This scheduler has already been bootstrapped into another cluster.
     #[error("this scheduler already belongs to cluster {0}")]
     AlreadyBootstrapped(ClusterId),
-    /// The bootstrap request doesn't list this process, or lists different voters.
+    /// The request to bootstrap the cluster doesn't list this scheduler process, or lists different Raft
+    /// voters.
     #[error("this scheduler has restarted since the bootstrap started, or its [peers] differ")]
     NotABootstrapMember,
-    /// Encoding the empty state failed, which indicates a bug.
-    #[error("failed to encode the initial snapshot")]
+    /// Encoding the empty cluster state as the first Raft snapshot failed, which indicates a bug.
+    #[error("failed to encode the initial Raft snapshot")]
     Encode(#[from] EncodeError),
     /// raft-rs rejected the configuration.
     #[error("failed to initialize Raft")]
@@ -60,10 +61,11 @@ pub struct UnsupportedClusterVersion {
     pub knows: ClusterVersion,
 }
 
-/// An error that must stop the process, because continuing could make the replicas diverge.
+/// An error that must stop the scheduler, because continuing could make the schedulers' copies of the cluster
+/// state diverge.
 #[derive(Debug, thiserror::Error)]
 pub enum FatalError {
-    #[error("failed to decode log entry {index}")]
+    #[error("failed to decode Raft log entry {index}")]
     Entry {
         index: u64,
         #[source]
@@ -72,29 +74,29 @@ pub enum FatalError {
     /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
     Version(#[from] UnsupportedClusterVersion),
-    /// A membership change entry, which Dray never proposes.
+    /// The Raft log contains a membership change, which Dray never proposes.
     #[error("log entry {index} changes the Raft membership, which is unsupported")]
     Membership { index: u64 },
-    /// A snapshot from the leader can't be decoded.
-    #[error("failed to restore the leader's snapshot")]
+    /// A Raft snapshot from the leader can't be decoded.
+    #[error("failed to restore the leader's Raft snapshot")]
     Snapshot(#[from] DecodeError),
-    /// Encoding the state failed, which indicates a bug.
-    #[error("failed to encode the state")]
+    /// Encoding the cluster state failed, which indicates a bug.
+    #[error("failed to encode the cluster state")]
     Encode(#[from] EncodeError),
-    /// This replica computed a different state than the leader from the same log.
+    /// This scheduler computed a different cluster state than the leader from the same Raft log.
     #[error(
         "state diverged at log entry {index}: this scheduler has hash {own:016x}, but the leader has {leaders:016x}"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Diverged { index: u64, own: u64, leaders: u64 },
-    /// This voter's log lacks entries that it has acknowledged.
+    /// This voter's Raft log lacks entries that it has acknowledged to the leader.
     #[error(
         "this scheduler acknowledged log entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
          directory is an outdated copy"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     LostEntries { leader: u64, acknowledged: u64, last: u64 },
-    /// Two different entries were committed at the same index.
+    /// The Raft log has forked: two schedulers committed different entries at the same index.
     #[error(
         "this scheduler and scheduler {leader} committed different log entries at or before index {index}: a scheduler's \
          data directory was restored from an old backup, and this scheduler may have the only complete log"
@@ -104,8 +106,8 @@ pub enum FatalError {
 }
 
 impl FatalError {
-    /// Whether this voter must not rejoin with the same data. After a restart it could vote before it detects
-    /// the fault again.
+    /// Whether this error means that the scheduler must not rejoin Raft with the same data directory. If it
+    /// simply restarted, it could vote with its faulty log before it detects the fault again.
     pub fn needs_quarantine(&self) -> bool {
         match self {
             FatalError::Diverged { .. } | FatalError::LostEntries { .. } | FatalError::Forked { .. } => true,
@@ -118,12 +120,12 @@ impl FatalError {
     }
 }
 
-/// An error processing a message from another voter.
+/// An error processing a Raft message from another voter.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
     #[error("failed to decode a Raft message")]
     Decode(#[from] prost_raft::DecodeError),
-    /// The message is shorter than its header.
+    /// The Raft message is too short to contain the header with the sender's log position.
     #[error("invalid Raft message: header is missing")]
     NoHeader,
     /// The sender belongs to another cluster, or this scheduler hasn't been bootstrapped.
@@ -140,13 +142,13 @@ pub enum StepError {
     Raft(#[from] raft::Error),
 }
 
-/// Why a replica rejected a proposal or a read.
+/// Why a scheduler's Raft replica rejected a proposal or a linearizable read.
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
     /// Another voter is the leader, or there is no leader.
     #[error("not the leader")]
     NotLeader {
-        /// The leader, if it is known.
+        /// The Raft id of the leader, if it is known.
         leader: Option<u64>,
     },
     /// The leader is newly elected and hasn't applied all entries of earlier terms yet.
@@ -155,14 +157,14 @@ pub enum SubmitError {
     /// The operation requires a higher cluster version.
     #[error("this operation requires cluster version {needs}, but the cluster is at version {level}")]
     VersionTooLow {
-        /// The version that the operation requires.
+        /// The cluster version that the proposed operation requires.
         needs: ClusterVersion,
         /// The cluster's current version.
         level: ClusterVersion,
     },
-    #[error("too many pending proposals; retry shortly")]
+    #[error("too many pending Raft proposals; retry shortly")]
     Busy,
-    /// Encoding the command failed, which indicates a bug.
-    #[error("failed to encode the command")]
+    /// Encoding the command as a Raft log entry failed, which indicates a bug.
+    #[error("failed to encode the command for the Raft log")]
     Encode(#[from] EncodeError),
 }

@@ -1,5 +1,6 @@
-//! The raft-rs storage: an in-memory mirror of the durable log, starting shortly before the latest snapshot.
-//! The host keeps the disk in step by writing each [`super::Persist`] before any other effect.
+//! The raft-rs storage: an in-memory mirror of the on-disk Raft log, starting shortly before the latest Raft
+//! snapshot. The caller keeps the disk in step by writing each [`super::Persist`] before it acts on any other
+//! output of Raft.
 
 use raft::prelude::{ConfState, Entry, HardState, Snapshot};
 use raft::storage::RaftState;
@@ -10,21 +11,21 @@ use raft::{GetEntriesContext, Storage, StorageError};
 pub(super) struct MemoryLog {
     hard_state: HardState,
     snapshot: Snapshot,
-    /// Index and term of the entry just before the first one in `entries`.
+    /// Index and term of the Raft log entry just before the first one held in memory.
     base: (u64, u64),
     entries: Vec<Entry>,
 }
 
 impl MemoryLog {
-    /// Creates a log that starts at a snapshot.
+    /// Creates an empty Raft log that starts at a Raft snapshot.
     pub(super) fn new(snapshot: Snapshot) -> MemoryLog {
         let at = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         let hard_state = HardState { term: at.1, commit: at.0, ..HardState::default() };
         MemoryLog { hard_state, snapshot, base: at, entries: Vec::new() }
     }
 
-    /// Loads the entries and hard state persisted before a restart. Entries that the snapshot covers are
-    /// skipped.
+    /// Loads the Raft log entries and hard state persisted before a restart. Entries that the Raft snapshot
+    /// covers are skipped.
     pub(super) fn recover(&mut self, entries: Vec<Entry>, hard_state: Option<HardState>) {
         let covered = self.base.0;
         let mut rest = entries.into_iter().skip_while(|entry| entry.index <= covered).peekable();
@@ -53,7 +54,7 @@ impl MemoryLog {
         self.snapshot.get_metadata().get_conf_state()
     }
 
-    /// The term of the entry at `index`, unless it was compacted or doesn't exist yet.
+    /// The term of the Raft log entry at `index`, unless it was compacted or doesn't exist yet.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.base.0 {
             return Some(self.base.1);
@@ -61,7 +62,7 @@ impl MemoryLog {
         self.entries.get(self.offset(index)?).map(|entry| entry.term)
     }
 
-    /// Appends entries, replacing any existing ones from the first one's index onward.
+    /// Appends Raft log entries, replacing any existing ones from the first one's index onward.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         // Raft never replaces committed entries and never leaves a gap.
@@ -86,7 +87,7 @@ impl MemoryLog {
         &self.hard_state
     }
 
-    /// Replaces the whole log with a snapshot from the leader.
+    /// Replaces the whole Raft log with a Raft snapshot from the leader.
     pub(super) fn restore(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         self.hard_state.commit = self.hard_state.commit.max(self.base.0);
@@ -94,7 +95,8 @@ impl MemoryLog {
         self.snapshot = snapshot;
     }
 
-    /// Installs a local snapshot, and drops the entries that it covers except for the last `keep`.
+    /// Installs a Raft snapshot that this scheduler took, and drops the log entries that it covers except for
+    /// the last `keep`.
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep: u64) {
         let index = snapshot.get_metadata().index.saturating_sub(keep);
         self.snapshot = snapshot;
@@ -107,7 +109,7 @@ impl MemoryLog {
         }
     }
 
-    /// The position of a log index in `entries`. It may be out of bounds.
+    /// Converts a Raft log index to a position in the in-memory `entries` vector. It may be out of bounds.
     fn offset(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first())?).ok()
     }

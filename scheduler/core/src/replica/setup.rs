@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 pub struct ReplicaConfig {
     /// This voter's Raft id.
     pub id: u64,
-    /// The ids of all configured voters, sorted. After bootstrap they must match the voters in the log.
+    /// The ids of all configured Raft voters, sorted. After bootstrap they must match the voters in the Raft
+    /// log.
     pub voters: Vec<u64>,
     /// The cluster's IP address range. Must be the same on all schedulers.
     pub cidr: ClusterCidr,
@@ -24,13 +25,17 @@ pub struct ReplicaConfig {
     pub election_ticks: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Number of applied entries between snapshots. The interval grows if there are more tasks than this.
+    /// Number of applied log entries between Raft snapshots. The interval grows if the cluster has more tasks
+    /// than this number.
     pub snapshot_every: u64,
-    /// Number of entries kept before a snapshot, so that slightly lagging followers can catch up without one.
+    /// Number of log entries kept from before the latest Raft snapshot, so that slightly lagging followers
+    /// can catch up without being sent the snapshot.
     pub entries_kept: u64,
-    /// Ticks between comparisons of all replicas' states. A comparison is skipped if nothing has changed.
+    /// Raft ticks between checks that all schedulers have the same cluster state. A check is skipped if
+    /// nothing has changed.
     pub compare_ticks: usize,
-    /// A random number that is unique to this process.
+    /// A random number that distinguishes this scheduler process from all others, including earlier runs of
+    /// the same scheduler.
     pub nonce: u64,
     /// Seed for the election timeouts. Must differ between voters.
     pub seed: u64,
@@ -39,8 +44,9 @@ pub struct ReplicaConfig {
     pub max_version: ClusterVersion,
 }
 
-/// The initial members of a cluster: each one's process nonce, by voter id. A scheduler that has lost its
-/// data runs as a new process with a new nonce, so it can't repeat the same bootstrap.
+/// The initial Raft voters of a cluster: each one's nonce (a random number per process), by voter id. A
+/// scheduler that has lost its data runs as a new process with a new nonce, so it can't repeat the same
+/// bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootstrapMembers(pub BTreeMap<u64, u64>);
 
@@ -52,7 +58,7 @@ impl BootstrapMembers {
     }
 }
 
-/// Refuses a configuration that contradicts the log.
+/// Refuses a configuration whose voters or IP address range differ from those in the Raft log.
 pub(super) fn check_config(
     config: &ReplicaConfig,
     state: &State,
@@ -88,8 +94,8 @@ pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config 
     }
 }
 
-/// The initial snapshot of every voter: an empty state at index 1, term 1. Before bootstrap it lists no
-/// voters, so Raft never campaigns.
+/// The initial Raft snapshot of every voter: an empty cluster state at index 1, term 1. Before bootstrap it
+/// lists no voters, so Raft never starts an election.
 pub(super) fn first_snapshot(
     config: &ReplicaConfig,
     cluster: Option<ClusterId>,

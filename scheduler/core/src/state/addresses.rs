@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// Host index of the gateway. Every node's bridge has this address, so a container's default route stays
-/// valid after a migration.
+/// Offset of the gateway's IP address within the cluster's CIDR range. Every node's bridge has this address,
+/// so a container's default route stays valid after a migration.
 const GATEWAY: u32 = 1;
 
 /// IP address allocator. Allocates round-robin, so that a freed address isn't reused soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressPool {
     cidr: ClusterCidr,
-    /// Host index at which the search for a free address starts.
+    /// Offset within the CIDR range at which the search for a free IP address starts.
     next: u32,
     taken: BTreeSet<u32>,
     /// Addresses of deleted nodes or workloads, by name. If the name is recreated, it gets its old address

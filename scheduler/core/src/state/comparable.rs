@@ -1,13 +1,13 @@
-//! Strips human-readable text from the state, so that Raft replicas can be compared.
+//! Strips human-readable text from the cluster state, so that the schedulers' copies can be compared.
 //!
-//! Replicas running different versions may word the same message differently. That must not count as
+//! Schedulers running different releases may word the same message differently. That must not count as
 //! divergence, because no decision depends on the text.
 
 use super::{EventLog, StateTables};
 
 impl StateTables {
-    /// Returns the tables without events, messages and cached replies, leaving only the data that decisions
-    /// depend on.
+    /// Returns the cluster state without events, human-readable messages and cached replies, leaving only the
+    /// data that the scheduler's decisions depend on.
     pub(crate) fn without_messages(self) -> StateTables {
         let mut tables = self;
         tables.events = EventLog::default();

@@ -1,20 +1,24 @@
-//! Fencing epochs, and the node loss policy under which each task was assigned.
+//! Each task's fencing epoch (a token that changes whenever a node gets the right to run the task), and the
+//! node loss policy under which the task was assigned.
 //!
-//! An epoch that was assigned to or reserved for a node identifies an instance there. It must never be
-//! reused, not even for a later task of the same name. Whether a lost node's task may start elsewhere depends
-//! on the policy that *that node* received: without a lease, the node never freezes the task.
+//! An epoch that was assigned to or reserved for a node identifies the task's instance on that node. It must
+//! never be reused, not even for a later task of the same name. Whether a lost node's task may start
+//! elsewhere depends on the policy that *that node* received: under a policy without a lease, the node never
+//! freezes the task and may still be running it.
 
 use dray_model::ids::{Epoch, TaskId};
 use dray_model::spec::NodeLossPolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The fencing epoch and node loss policy of one task's assignment.
+/// The terms under which a node was given a task: the task's fencing epoch (fencing token) and its node loss
+/// policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochGrant {
-    /// The highest epoch ever assigned to the task or reserved by a migration.
+    /// The highest fencing epoch ever assigned to the task, or reserved for it by a migration.
     pub highest: Epoch,
-    /// The policy sent to the task's current node. With `Restart` or `Restore`, the task runs under a lease.
+    /// The node loss policy sent to the task's current node. With `Restart` or `Restore`, the task runs under
+    /// a lease: the node freezes it when the lease expires.
     pub on_node_loss: NodeLossPolicy,
 }
 
@@ -22,12 +26,14 @@ pub struct EpochGrant {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochGrants {
     tasks: BTreeMap<TaskId, EpochGrant>,
-    /// The highest epoch of any deleted task.
+    /// The highest fencing epoch of any deleted task. New tasks start above it, so that a reused task name
+    /// never repeats an epoch.
     floor: Epoch,
 }
 
 impl EpochGrants {
-    /// Returns a task's epoch grant, or `None` if the task was never placed.
+    /// Returns a task's highest fencing epoch and its node loss policy, or `None` if the task was never
+    /// placed.
     pub fn get(&self, task: &TaskId) -> Option<EpochGrant> {
         self.tasks.get(task).copied()
     }
@@ -37,18 +43,20 @@ impl EpochGrants {
         self.get(task).map(|grant| grant.on_node_loss).unwrap_or(NodeLossPolicy::Restart)
     }
 
-    /// Returns the next unused epoch for a task.
+    /// Returns the next unused fencing epoch for a task.
     pub fn next(&self, task: &TaskId) -> Epoch {
         self.get(task).map_or(self.floor, |grant| grant.highest).next()
     }
 
-    /// Records a task's assignment to a new node, with the epoch and policy sent to that node.
+    /// Records a task's assignment to a new node, with the fencing epoch and node loss policy sent to that
+    /// node.
     pub(crate) fn assign(&mut self, task: &TaskId, epoch: Epoch, on_node_loss: NodeLossPolicy) {
         let highest = self.get(task).map_or(epoch, |grant| grant.highest.max(epoch));
         self.tasks.insert(task.clone(), EpochGrant { highest, on_node_loss });
     }
 
-    /// Reserves an epoch that a migration may assign to its target.
+    /// Reserves the fencing epoch under which a migration's target node will run the task if the migration
+    /// commits.
     pub(crate) fn reserve(&mut self, task: &TaskId, epoch: Epoch) {
         if let Some(grant) = self.tasks.get_mut(task) {
             grant.highest = grant.highest.max(epoch);

@@ -13,33 +13,34 @@ use std::sync::Arc;
 const EVENTS_PER_OBJECT: usize = 100;
 /// Number of events retained per object kind, including events of deleted objects.
 const EVENTS_PER_KIND: usize = 10_000;
-/// Deduplication window. An event is merged only if two identical events are among this many of its object's
-/// latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. This keeps the first iteration of a
-/// loop intact. A user's event is merged only into the object's very last event, to preserve the order of
-/// user actions.
+/// Deduplication window. A new event is merged only if two identical events are among this many of its
+/// object's latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. So when a sequence of
+/// events repeats, its first occurrence stays unmerged. A user's event is merged only into the object's very
+/// last event, to preserve the order of user actions.
 const REPEAT_WITHIN_EVENTS: usize = 10;
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The retained events, each with its position in the sequence of all events. A repeated event gets a new
-/// position.
+/// The cluster's recent events, each with its position (sequence number). An event that is merged with a
+/// repeat of itself gets a new position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredEvents", into = "StoredEvents")]
 pub struct EventLog {
     kept: BTreeMap<u64, Arc<Event>>,
-    /// Positions of the events that count against each retention limit.
+    /// For each retention limit, the sequence numbers of the events that count against it.
     buckets: BTreeMap<RetentionBucket, BTreeSet<u64>>,
 }
 
 /// Identifies a set of events that share a retention limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct RetentionBucket {
-    /// An object such as `task/web-0`, or a kind such as `task`.
+    /// What the events that share this retention limit are about: an object such as `task/web-0`, or a kind
+    /// such as `task`.
     name: String,
     by_users: bool,
 }
 
-/// Snapshot format of the event log: events keyed by position.
+/// The event log as stored in a Raft snapshot: events keyed by sequence number.
 type StoredEvents = BTreeMap<u64, Arc<Event>>;
 
 impl EventLog {
@@ -48,17 +49,17 @@ impl EventLog {
         self.kept.values().map(Arc::as_ref)
     }
 
-    /// Returns the positions of all retained events.
+    /// Returns the positions (sequence numbers) of all retained cluster events.
     pub fn positions(&self) -> impl Iterator<Item = u64> {
         self.kept.keys().copied()
     }
 
-    /// Returns the event at a position, if it is still retained.
+    /// Returns the cluster event with this position (sequence number), if it is still retained.
     pub fn get(&self, position: u64) -> Option<&Event> {
         self.kept.get(&position).map(Arc::as_ref)
     }
 
-    /// Adds an event and returns its position.
+    /// Adds a cluster event and returns its position (sequence number).
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -87,7 +88,8 @@ impl EventLog {
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
     }
 
-    /// Returns the position of an object's latest event, whether caused by a user or by the system.
+    /// Returns the sequence number of the latest event about `object` (such as `task/web-0`), whether caused
+    /// by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
         let last = |by_users| {
             self.buckets.get(&RetentionBucket { name: object.to_owned(), by_users })?.last().copied()
@@ -121,7 +123,8 @@ impl EventLog {
     }
 }
 
-/// Returns the retention buckets of an event's object and of the object's kind.
+/// Returns the two retention limits that an event counts against: that of its object (`task/web-0`) and that
+/// of the object's kind (`task`).
 fn buckets_of(event: &Event) -> [RetentionBucket; 2] {
     let kind = event.object.split('/').next().unwrap_or_default();
     [event.object.as_str(), kind]

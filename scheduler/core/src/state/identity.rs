@@ -5,8 +5,8 @@ use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Number of leader terms retained. A log position that is older than all of them is accepted without
-/// verification.
+/// Number of Raft leader terms remembered for checking the log positions that nodes report. A position that
+/// is older than all of them is accepted without verification.
 const LEADERSHIPS_KEPT: usize = 1_000;
 
 /// A cluster's ID and the history of its Raft log.
@@ -14,14 +14,15 @@ const LEADERSHIPS_KEPT: usize = 1_000;
 pub struct ClusterIdentity {
     cluster: Option<ClusterId>,
     generation: u64,
-    /// Recent leader terms, oldest first.
+    /// Recent Raft leader terms, each with the last log index that it wrote, oldest first.
     leaderships: VecDeque<Leadership>,
-    /// The last log index of the leader terms that are no longer retained.
+    /// The last Raft log index of the leader terms that have been dropped from the history. Log positions up
+    /// to it can't be verified.
     forgotten_index: u64,
     hold: Option<ClusterHold>,
 }
 
-/// The range of commands that one leader wrote in one term.
+/// The range of Raft log entries that one leader wrote in one term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leadership {
     id: u64,
@@ -32,9 +33,9 @@ struct Leadership {
 /// the cluster accepts no changes and agents receive no assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterHold {
-    /// When the first node reported the loss, in Unix milliseconds.
+    /// When the first node reported that the Raft log has lost entries, in Unix milliseconds.
     pub since_ms: u64,
-    /// The log position that each reporting node has seen.
+    /// For each node that reported lost Raft log entries, the log position that it has seen.
     pub nodes: BTreeMap<NodeName, LogPosition>,
 }
 
@@ -49,25 +50,26 @@ impl ClusterIdentity {
         self.cluster
     }
 
-    /// See [`LogPosition::generation`].
+    /// Returns the Raft log's generation, which increases whenever an operator resumes the cluster after log
+    /// entries were lost. See [`LogPosition::generation`].
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Returns the safety hold, if the cluster is on hold.
+    /// Returns the safety hold, if changes to the cluster are blocked because the Raft log has lost entries.
     pub fn hold(&self) -> Option<&ClusterHold> {
         self.hold.as_ref()
     }
 
-    /// Returns the log position of the last applied command.
+    /// Returns the Raft log position of the last applied command.
     pub fn position(&self) -> Option<LogPosition> {
         let Leadership { id, last_index } = self.leaderships.back().copied().unwrap_or_default();
         let cluster = self.cluster?;
         Some(LogPosition { cluster, generation: self.generation, leadership: id, index: last_index })
     }
 
-    /// Checks that this log contains the position that a node has seen, or that an operator has accepted its
-    /// loss.
+    /// Checks that this Raft log contains the position that a node has seen, or that an operator has accepted
+    /// the loss of those entries.
     ///
     /// # Errors
     /// The log doesn't match the node's position. The node must not be sent any state from this log.
@@ -82,7 +84,7 @@ impl ClusterIdentity {
         if is_contained { Ok(()) } else { Err(LogMismatch::Behind { seen: *seen }) }
     }
 
-    /// Records which leader term wrote the command at `index`.
+    /// Records which Raft leader term wrote the log entry at `index`.
     pub(crate) fn record(&mut self, leadership: u64, index: u64) {
         self.leaderships.pop_back_if(|last| last.id == leadership);
         self.leaderships.push_back(Leadership { id: leadership, last_index: index });
@@ -93,13 +95,15 @@ impl ClusterIdentity {
         }
     }
 
-    /// Puts the cluster on hold, or adds a node to the existing hold.
+    /// Blocks changes to the cluster because `node` has seen Raft log entries that are now lost. If the
+    /// cluster is already on hold, adds the node to those that reported it.
     pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
         let hold = self.hold.get_or_insert_with(|| ClusterHold { since_ms: now_ms, nodes: BTreeMap::new() });
         hold.nodes.insert(node, seen);
     }
 
-    /// Lifts the hold and starts a log generation that no node has seen.
+    /// Lifts the hold that blocked changes after Raft log entries were lost, and raises the log's generation
+    /// number above any that a node has seen.
     pub(crate) fn resume(&mut self) {
         let seen = self.hold.take().into_iter().flat_map(|hold| hold.nodes.into_values());
         // Reported positions are untrusted. A malicious node must not be able to exhaust the generation

@@ -1,4 +1,4 @@
-//! Resolves image references, and tracks which images are still in use.
+//! Resolves container image references, and tracks which images are still in use.
 
 use super::State;
 use dray_model::image::{self, Image};
@@ -6,15 +6,15 @@ use dray_model::spec::Template;
 use std::collections::BTreeSet;
 
 impl State {
-    /// Resolves an image reference. A reference with a digest always resolves to the same content.
+    /// Resolves a container image reference. A reference with a digest always resolves to the same content.
     pub fn image(&self, reference: &str) -> Option<&Image> {
         let named = self.images().get(image::name(reference));
         let Some((_, digest)) = reference.split_once('@') else { return named };
         named.filter(|image| image.digest == digest).or_else(|| self.images().get(reference))
     }
 
-    /// Returns the superseded images that a workload revision or checkpoint still uses. A superseded image is
-    /// deleted along with its last user.
+    /// Returns the superseded container images (whose name now refers to other content) that a workload
+    /// revision or checkpoint still uses. A superseded image is deleted along with its last user.
     pub(crate) fn superseded_images_in_use(&self) -> BTreeSet<&str> {
         if !self.images().values().any(Image::is_superseded) {
             return BTreeSet::new();
@@ -25,7 +25,7 @@ impl State {
         used.filter(|image| self.images().contains_key(*image)).collect()
     }
 
-    /// Returns the first workload or checkpoint that references an image or was created from it.
+    /// Returns the first workload or checkpoint that references a container image or was created from it.
     pub(crate) fn user_of(&self, image: &Image) -> Option<String> {
         let pinned = image.pinned();
         let uses =
@@ -41,7 +41,7 @@ impl State {
         workload.or_else(|| checkpoint().map(|checkpoint| format!("checkpoint/{}", checkpoint.name)))
     }
 
-    /// Returns a copy of a template with each known image pinned to its current digest.
+    /// Returns a copy of a task template with each known container image pinned to its current digest.
     pub(super) fn pinned(&self, template: &Template) -> Template {
         let mut template = template.clone();
         for container in &mut template.containers {

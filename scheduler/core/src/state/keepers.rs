@@ -1,9 +1,9 @@
-//! Index of the keepers of each image and checkpoint: the nodes that store it for redundancy, so that it
-//! survives the loss of a node.
+//! Index of the keepers of each container image and checkpoint: the nodes that store it for redundancy, so
+//! that it survives the loss of a node.
 //!
-//! The index is derived from the tables and updated on every write. Keepers are chosen by rendezvous hashing:
-//! each node has a rank for each object, and the top-ranked nodes store it. Adding or removing a node
-//! therefore changes few assignments, and costs one comparison per object.
+//! The index is derived from the cluster state and updated on every write. Keepers are chosen by rendezvous
+//! hashing: each node has a rank for each object, and the top-ranked nodes store it. Adding or removing a
+//! node therefore changes few assignments, and costs one comparison per object.
 
 use super::StateTables;
 use crate::hash::digest;
@@ -12,7 +12,7 @@ use dray_model::image::Image;
 use dray_model::{Checkpoint, CheckpointPhase, Liveness, Node};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of nodes that store each image, if the cluster has that many.
+/// Number of nodes that store each container image, if the cluster has that many.
 pub const IMAGE_COPIES: usize = 3;
 
 /// Number of nodes that store each checkpoint, if the cluster has that many.
@@ -40,7 +40,8 @@ impl KeeperIndex {
         self.checkpoints.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Updates an image's keepers after the image was written to or removed from the tables.
+    /// Recomputes which nodes store a container image for redundancy, after its record was written or
+    /// removed.
     pub(super) fn update_image(&mut self, tables: &StateTables, reference: &str) {
         match tables.images.get(reference) {
             Some(image) => self.images.insert(reference.to_owned(), image_keepers(&tables.nodes, image)),
@@ -48,7 +49,7 @@ impl KeeperIndex {
         };
     }
 
-    /// Updates a checkpoint's keepers after the checkpoint was written to or removed from the tables.
+    /// Recomputes which nodes store a checkpoint for redundancy, after its record was written or removed.
     pub(super) fn update_checkpoint(&mut self, tables: &StateTables, name: &CheckpointName) {
         match tables.checkpoints.get(name) {
             Some(checkpoint) => {
@@ -58,8 +59,8 @@ impl KeeperIndex {
         };
     }
 
-    /// Updates all keepers after a node became ready, was lost or was removed. Returns the nodes whose set of
-    /// images changed.
+    /// Recomputes which nodes store each container image and checkpoint for redundancy, after a node became
+    /// ready, was lost or was removed. Returns the nodes whose set of images changed.
     pub(super) fn update_node(&mut self, tables: &StateTables, name: &NodeName) -> BTreeSet<NodeName> {
         let ready = tables.nodes.get(name).is_some_and(|node| node.liveness == Liveness::Ready);
         let mut concerned = BTreeSet::new();
@@ -122,7 +123,8 @@ fn image_keepers(nodes: &BTreeMap<NodeName, Node>, image: &Image) -> Vec<NodeNam
     top_ranked(nodes, IMAGE_COPIES, |node| weight(&image.digest, node))
 }
 
-/// Returns a node's rank as keeper of a checkpoint. The node that took the checkpoint ranks first.
+/// Returns a node's rank among the candidates for storing a copy of a checkpoint. The node that took the
+/// checkpoint ranks first.
 fn rank(checkpoint: &Checkpoint, node: &NodeName) -> (bool, u64) {
     (*node != checkpoint.node, weight(checkpoint.name.as_str(), node))
 }

@@ -1,5 +1,5 @@
-//! Index of the workloads that may need reconciliation. It is derived from the tables and updated on every
-//! write, so that the planner doesn't scan every task in the cluster.
+//! Index of the workloads that may need reconciliation. It is derived from the cluster state and updated on
+//! every write, so that the planner doesn't scan every task in the cluster.
 //!
 //! A workload is settled if it has its desired number of tasks, each runs the current revision on a ready
 //! node, and no rolling update is in progress. A job is settled if its run has finished and all its tasks
@@ -16,7 +16,7 @@ pub(super) struct ReconcileIndex {
     unsettled: BTreeSet<WorkloadName>,
 }
 
-/// Task counts of one workload.
+/// How many of one workload's tasks are in their desired state, and how many are at each revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct TaskCounts {
     settled: u32,
@@ -40,7 +40,7 @@ impl ReconcileIndex {
         self.counts.get(name).is_some_and(|counts| counts.by_revision.contains_key(&revision))
     }
 
-    /// Removes a task from the counts, before the task is overwritten or removed.
+    /// Removes a task from its workload's task counts, before the task's record is overwritten or removed.
     pub(super) fn drop_task(&mut self, tables: &StateTables, task: &Task) {
         let Some(counts) = self.counts.get_mut(&task.id.workload) else { return };
         counts.settled -= u32::from(is_settled(tables, task));
@@ -53,7 +53,7 @@ impl ReconcileIndex {
         self.update_settled(tables, &task.id.workload);
     }
 
-    /// Adds a newly written task to the counts.
+    /// Adds a newly written task record to its workload's task counts.
     pub(super) fn count_task(&mut self, tables: &StateTables, task: &Task) {
         let counts = self.counts.entry(task.id.workload.clone()).or_default();
         counts.settled += u32::from(is_settled(tables, task));
@@ -100,8 +100,8 @@ impl ReconcileIndex {
     }
 }
 
-/// Whether a workload may need action just because time passes: a run's deadline, a cron schedule, or a job's
-/// TTL.
+/// Whether a workload may need reconciliation just because time passes: a job run's deadline, a cron
+/// schedule, or a job's TTL.
 fn has_timer(workload: &Workload) -> bool {
     let is_kept_for_ever = workload.spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none());
     workload.has_active_run() || workload.spec.cron.is_some() || !is_kept_for_ever

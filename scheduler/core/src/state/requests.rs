@@ -5,11 +5,12 @@ use crate::outcome::Reply;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Number of replies retained. At 100 writes per second, this covers more than a minute.
+/// Number of replies cached for deduplicating retried API requests. At 100 writes per second, this covers
+/// more than a minute.
 pub const REQUESTS_KEPT: usize = 8192;
 
-/// The replies to the most recent successful requests. Rejected requests aren't cached: they changed nothing
-/// and are safe to retry.
+/// The replies to the most recent successful API requests, so that a retry isn't applied twice. Rejected
+/// requests aren't cached: they changed nothing and are safe to retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplyCache {
     order: VecDeque<String>,
@@ -26,7 +27,7 @@ struct CachedReply {
 /// The result of looking up a request ID in the reply cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RequestLookup<'a> {
-    /// The request ID isn't in the cache.
+    /// No cached reply has this request ID, so the request counts as new.
     New,
     /// The same request has already succeeded with this reply.
     Repeated(&'a Reply),

@@ -23,7 +23,8 @@ impl State {
         is_present || self.progress.has_revision(name, revision)
     }
 
-    /// Returns the templates whose images must be kept: those in use and those that a rollback may restore.
+    /// Returns the task templates whose container images must be kept: those in use and those that a rollback
+    /// may restore.
     pub(super) fn needed_templates(&self) -> Vec<&Template> {
         let mut needed = Vec::new();
         for (name, revisions) in &self.tables.templates {

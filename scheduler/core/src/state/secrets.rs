@@ -53,7 +53,8 @@ impl State {
             .any(|source| (&source.id, &source.key) == (&wanted.id, &wanted.key))
     }
 
-    /// Creates a placeholder secret with the given keys. Use only on a copy of the state for a dry run.
+    /// Creates a placeholder secret with the given keys. Use only for a dry run, on a copy of the cluster
+    /// state.
     pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
         let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
         let value =
@@ -83,7 +84,7 @@ impl State {
         self.tables.secrets.remove(&id.to_string());
     }
 
-    /// Removes the previous values of a secret that no workload, revision or checkpoint is pinned to.
+    /// Removes those previous values of a secret that no workload, revision or checkpoint refers to anymore.
     pub(crate) fn prune_previous_values(&mut self, id: &SecretId) {
         let Some(secret) = self.secret(id) else { return };
         let revisions =
@@ -97,8 +98,8 @@ impl State {
         self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.previous = former);
     }
 
-    /// Updates the secret pins in all revisions of a workload without restarting its tasks. Returns whether
-    /// any pin changed.
+    /// Updates which versions of secret values all revisions of a workload are pinned to, without restarting
+    /// its tasks. Returns whether anything changed.
     pub(crate) fn repin(&mut self, name: &WorkloadName, repinned: impl Fn(&Template) -> Template) -> bool {
         let Some(old) = self.tables.templates.get_mut(name) else { return false };
         let new = old.iter().map(|(revision, template)| (*revision, Arc::new(repinned(template)))).collect();
@@ -111,7 +112,8 @@ impl State {
         true
     }
 
-    /// Returns a copy of a template with each secret reference pinned to its current value.
+    /// Returns a copy of a task template with each secret reference pinned to the fingerprint of the secret's
+    /// current value.
     pub(crate) fn with_secrets_pinned(&self, template: &Template) -> Template {
         template.with_pins(|source, _| source.fingerprint(self.secret(&source.id)?.version(source)?))
     }

@@ -1,5 +1,5 @@
-//! Index of the resources reserved on each node. It is derived from the tables and updated on every write, so
-//! that no decision has to sum over all tasks.
+//! Index of the resources reserved on each node. It is derived from the cluster state and updated on every
+//! write, so that no decision has to sum over all tasks.
 
 use super::StateTables;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Reservation {
     /// Sum of the tasks' resource requests.
     pub amounts: ResourceAmounts,
-    /// The amounts used for node scoring, in which a task without requests counts with default values.
+    /// The tasks' resource requests as used for node scoring: a task that requests no CPU or memory counts
+    /// with default values.
     pub(crate) weight: ResourceAmounts,
 }
 
@@ -53,16 +54,18 @@ impl Reservation {
     }
 }
 
-/// The reservations on one node, and the tasks that hold them.
+/// The resources reserved on one node, and the tasks that reserve them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeAllocation {
-    /// Resources reserved by the node's tasks that haven't stopped, and by undecided migrations to the node.
+    /// Resources reserved by the node's tasks that haven't stopped, and by incoming migrations that are
+    /// neither committed nor aborted yet.
     pub reserved: Reservation,
     /// All tasks that the node owns, including stopped ones.
     pub tasks: BTreeSet<TaskId>,
-    /// Counted resources reserved by the tasks included in `reserved`.
+    /// Counted resources (like Kubernetes' extended resources) reserved by the node's tasks and incoming
+    /// migrations.
     pub counted: CountedResources,
-    /// Number of tasks included in `reserved`, per workload.
+    /// Number of tasks that reserve resources on the node, including those migrating to it, per workload.
     pub workloads: BTreeMap<WorkloadName, u64>,
 }
 
@@ -75,7 +78,8 @@ pub(crate) struct ResourceClaim<'a> {
 }
 
 impl<'a> ResourceClaim<'a> {
-    /// Returns a task's claim on its current node. Its volumes are accounted for separately.
+    /// Returns the resources that a task reserves on its current node. Its volumes are accounted for
+    /// separately.
     pub(super) fn of(tables: &'a StateTables, task: &'a Task) -> ResourceClaim<'a> {
         static NOTHING: CountedResources = CountedResources::new();
         let template = tables.templates.get(&task.id.workload).and_then(|all| all.get(&task.revision));
@@ -86,7 +90,8 @@ impl<'a> ResourceClaim<'a> {
         }
     }
 
-    /// Returns a task's claim on a migration target, including its volumes.
+    /// Returns the resources that a task reserves on a migration's target node, including disk space for its
+    /// volumes.
     fn on_target(tables: &'a StateTables, id: &TaskId) -> Option<ResourceClaim<'a>> {
         let claim = ResourceClaim::of(tables, tables.tasks.get(id)?);
         let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
@@ -196,7 +201,8 @@ impl AllocationIndex {
         }
     }
 
-    /// Accounts for a volume and each of its replicas at the full reserved size, regardless of actual usage.
+    /// Reserves disk space on the nodes that hold a volume and its replicas, each at the volume's full
+    /// reserved size, regardless of actual usage.
     pub(super) fn count_volume(&mut self, volume: &Volume) {
         for node in holders(volume) {
             let entry = self.nodes.entry(node.clone()).or_default();
@@ -213,7 +219,8 @@ impl AllocationIndex {
         }
     }
 
-    /// Removes a node's entry if it is empty, so that equivalent states compare equal.
+    /// Removes a node from the index of reserved resources if nothing is recorded for it, so that equivalent
+    /// cluster states compare equal.
     fn remove_if_empty(&mut self, node: Option<&NodeName>) {
         if let Some(node) = node
             && self.nodes.get(node) == Some(&self.empty)
@@ -233,8 +240,8 @@ pub(crate) fn disk(bytes: u64) -> ResourceAmounts {
     ResourceAmounts { disk_bytes: bytes, ..ResourceAmounts::default() }
 }
 
-/// Whether a task's node has reported that the task no longer runs. This frees the task's reservation, so it
-/// is final for the epoch.
+/// Whether a task's node has reported that the task no longer runs. This frees the task's reserved resources,
+/// so the task can't run again until it is placed anew, under a new fencing epoch.
 pub(crate) fn has_stopped(task: &Task) -> bool {
     matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited)
 }

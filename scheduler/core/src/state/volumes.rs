@@ -6,7 +6,7 @@ use dray_model::{Volume, VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The table of all volumes and of pending directory removals.
+/// The records of all volumes, and of the volume directories that nodes have yet to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volumes {
     records: BTreeMap<VolumeId, Volume>,
@@ -20,12 +20,14 @@ impl Volumes {
         &self.records
     }
 
-    /// Returns a slot's volumes, excluding detached ones. They are all on the same node.
+    /// Returns the volumes of a slot (a task name such as `db-0`), excluding detached ones. They are all on
+    /// the same node.
     pub fn of_slot(&self, slot: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.all_of_slot(slot).filter(|volume| !volume.id.is_detached())
     }
 
-    /// Returns a slot's volumes, including detached ones.
+    /// Returns the volumes of a slot (a task name such as `db-0`), including those that were detached from
+    /// it.
     pub fn all_of_slot(&self, slot: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         let slot = slot.clone();
         let first = VolumeId { task: slot.clone(), name: String::new() };
@@ -55,7 +57,7 @@ impl Volumes {
         self.discarded.entry(node.clone()).or_default().insert(dir);
     }
 
-    /// Records that a node has removed a directory. Returns whether the removal was pending.
+    /// Records that a node has removed a volume directory. Returns whether the removal was pending.
     pub(super) fn confirm_discarded(&mut self, node: &NodeName, dir: &VolumeDir) -> bool {
         let Some(dirs) = self.discarded.get_mut(node) else { return false };
         let was_there = dirs.remove(dir);
@@ -65,14 +67,15 @@ impl Volumes {
         was_there
     }
 
-    /// Drops the pending removals of a node that has left the cluster.
+    /// Drops the pending volume directory removals of a node that has left the cluster.
     pub(super) fn forget_node(&mut self, node: &NodeName) {
         self.discarded.remove(node);
     }
 }
 
 impl StateTables {
-    /// Returns the volumes that migrate with a task: all volumes of its slot, if its template declares any.
+    /// Returns the volumes that migrate with a task: all volumes under the task's name, if its template
+    /// declares any.
     pub(super) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         let revisions = self.templates.get(&id.workload);
         let template = self.tasks.get(id).and_then(|task| revisions?.get(&task.revision));

@@ -1,5 +1,6 @@
-//! All mutations of the state. Each one keeps the indexes consistent, records the change for watchers, and
-//! marks the affected nodes, whose assignments must be sent again.
+//! All mutations of the cluster state. Each one keeps the indexes consistent, records the change for
+//! watchers, and marks the affected nodes, whose assignments (what each must run and know) must be sent
+//! again.
 
 use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State};
 use crate::outcome::{AffectedNodes, Change};
@@ -37,7 +38,8 @@ impl State {
         changes
     }
 
-    /// Returns the nodes affected by the changes since the last call.
+    /// Returns the nodes whose assignments must be sent again, because of changes to the cluster state since
+    /// the last call.
     pub(crate) fn take_affected(&mut self) -> AffectedNodes {
         std::mem::take(&mut self.concerned)
     }
@@ -47,7 +49,8 @@ impl State {
         self.concerned = AffectedNodes::all();
     }
 
-    /// Edits the witness nodes, which agents consult when there is no leader.
+    /// Edits the set of witness nodes, which a node agent asks before it renews its own tasks' leases while
+    /// there is no Raft leader.
     pub(crate) fn edit_witnesses(&mut self, edit: impl FnOnce(&mut WitnessSets)) {
         let before = self.witnesses().since();
         edit(&mut self.tables.witness_sets);
@@ -62,7 +65,7 @@ impl State {
         &mut self.tables.identity
     }
 
-    /// Ensures that all future epochs and migration IDs are above `floor`.
+    /// Ensures that all future fencing epochs and migration IDs are above `floor`.
     pub(crate) fn skip_ids_below(&mut self, floor: u64) {
         self.tables.grants.skip_below(floor);
         self.tables.migrations.skip_below(floor);
@@ -122,8 +125,8 @@ impl State {
         self.changes.push(Change::Workload(name));
     }
 
-    /// Stores the template of a revision that repeats an earlier one, keeping its pinned images. Call this
-    /// before writing the workload.
+    /// Stores the template of a workload revision that repeats an earlier one, keeping the container image
+    /// digests that it is pinned to. Call this before writing the workload.
     pub(crate) fn keep_template(&mut self, name: &WorkloadName, revision: u64, template: Arc<Template>) {
         self.tables.templates.entry(name.clone()).or_default().insert(revision, template);
     }
@@ -210,7 +213,7 @@ impl State {
         }
     }
 
-    /// Removes a task, frees its IP address, and ensures that its epochs are never reused.
+    /// Removes a task, frees its IP address, and ensures that its fencing epochs are never reused.
     pub(crate) fn remove_task(&mut self, id: &TaskId) {
         let Some(task) = self.task(id).cloned() else { return };
         self.usage.drop_task(&self.tables, &task);
@@ -260,8 +263,8 @@ impl State {
         self.changes.push(Change::Node(node.name.clone()));
     }
 
-    /// Updates the indexes after a node's liveness changed or it was removed. Other nodes may have to store
-    /// its images and checkpoints.
+    /// Updates the cluster state's indexes after a node's liveness changed or it was removed. Other nodes may
+    /// have to take over storing its container images and checkpoints.
     fn reindex_node(&mut self, name: &NodeName) {
         self.progress.recount_all(&self.tables, &self.usage.of_node(name).tasks);
         let concerned = self.keepers.update_node(&self.tables, name);
@@ -269,7 +272,8 @@ impl State {
         self.concerned.checkpoints = true;
     }
 
-    /// Starts a new session for a node. The session ID is the current log index.
+    /// Starts a new session for a node's agent when it registers. The session ID is the current Raft log
+    /// index.
     pub(crate) fn start_session(&mut self, name: &NodeName) -> u64 {
         let session = self.tables.applied;
         self.tables.sessions.insert(name.clone(), session);
@@ -299,7 +303,8 @@ impl State {
         self.tables.migrations.mark_cleaned(id);
     }
 
-    /// Creates or updates an image. Templates with an unpinned reference to the image are pinned to it.
+    /// Creates or updates a container image's record. Task templates that refer to the image without a digest
+    /// are pinned to its digest.
     pub(crate) fn put_image(&mut self, image: Image) {
         let revisions = self.tables.templates.values_mut().flat_map(|revisions| revisions.values_mut());
         for template in revisions.filter(|template| template.images().any(|name| name == image.reference)) {
@@ -313,8 +318,8 @@ impl State {
         self.changes.push(Change::Image(reference));
     }
 
-    /// Records whether a node holds an image. Other nodes aren't marked as affected, unless the last holder
-    /// is gone.
+    /// Records whether a node holds a container image. Only that node's assignment is sent again, unless no
+    /// node holds the image anymore, in which case the image is removed.
     pub(crate) fn set_holder(&mut self, reference: &str, node: &NodeName, has: bool) {
         let Some(image) = self.tables.images.get_mut(reference) else { return };
         let changed = if has { image.holders.insert(node.clone()) } else { image.holders.remove(node) };
@@ -377,23 +382,24 @@ impl State {
         self.tables.volumes.forget_node(node);
     }
 
-    /// Marks the nodes that hold a workload's volumes as affected, because they receive the replication
-    /// interval.
+    /// Marks the nodes that hold a workload's volumes as needing a new assignment, because the assignment
+    /// includes the replication interval.
     fn affect_volume_nodes(&mut self, workload: &WorkloadName) {
         let theirs =
             self.tables.volumes.records().values().filter(|volume| volume.id.task.workload == *workload);
         self.concerned.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
-    /// Marks the nodes that replicate volumes to node `name` as affected, because they receive its address.
+    /// Marks the nodes that replicate volumes to node `name` as needing a new assignment, because the
+    /// assignment includes that node's address.
     fn affect_replication_sources(&mut self, name: &NodeName) {
         let volumes = self.tables.volumes.records().values();
         let copied = volumes.filter(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *name));
         self.concerned.nodes.extend(copied.map(|volume| volume.node.clone()));
     }
 
-    /// Marks as affected a volume's node, its replica's node, and the nodes that its task is migrating
-    /// between.
+    /// Marks as needing a new assignment: a volume's node, its replica's node, and the nodes that its task is
+    /// migrating between.
     fn affect_volume(&mut self, volume: &Volume) {
         self.concerned.nodes.insert(volume.node.clone());
         self.concerned.nodes.extend(volume.replica.iter().map(|copy| copy.node.clone()));
@@ -420,7 +426,8 @@ impl State {
         self.changes.push(Change::Checkpoint(name));
     }
 
-    /// Marks as affected a task's node and the nodes that the task is migrating between.
+    /// Marks a task's node, and the nodes that the task is migrating between, as needing a new assignment
+    /// from the leader.
     pub(super) fn affect_task(&mut self, task: &Task) {
         self.concerned.nodes.extend(task.node.clone());
         // The node that replicates the slot's volumes must learn when they become idle. After a failover, it isn't the task's node.
@@ -430,7 +437,7 @@ impl State {
         self.affect_migration_nodes(|migration| migration.task == task.id);
     }
 
-    /// Marks as affected a node and its peers in unfinished migrations.
+    /// Marks a node, and its peers in unfinished migrations, as needing a new assignment from the leader.
     fn affect_node(&mut self, name: &NodeName) {
         self.concerned.nodes.insert(name.clone());
         self.affect_migration_nodes(|migration| migration.source == *name || migration.target == *name);
@@ -441,8 +448,8 @@ impl State {
         self.concerned.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
     }
 
-    /// Marks the nodes that store superseded images as affected, so that they drop an image once it is
-    /// unused. Such images are rare.
+    /// Marks the nodes that store superseded container images (whose name now refers to other content) as
+    /// needing a new assignment, so that they drop an image once it is unused. Such images are rare.
     fn affect_superseded_image_holders(&mut self) {
         for image in self.tables.images.values().filter(|image| image.is_superseded()) {
             let keepers = self.keepers.of_image(&image.reference);
@@ -479,7 +486,8 @@ fn is_transition(old: &Task, new: &Task) -> bool {
         || (is_another && !is_ready)
 }
 
-/// Returns the fields of a task that determine what nodes are sent.
+/// Returns the fields of a task that affect the assignments sent to nodes, to detect whether these must be
+/// sent again.
 fn assignment_fields(task: &Task) -> impl PartialEq + use<'_> {
     (
         &task.node,

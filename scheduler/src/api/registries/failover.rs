@@ -14,7 +14,8 @@ use tonic::{Response, Status, Streaming};
 
 pub(super) type Client = NodeImagesClient<Channel>;
 
-/// Returns the response from the first node that reaches the registry.
+/// Sends a container registry request through each node in turn, and returns the response from the first node
+/// that reaches the registry.
 pub(super) async fn first_response<T, F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(Client) -> F,
@@ -33,8 +34,8 @@ where
     }
 }
 
-/// Streams the progress of a pull or push, each message paired with its node. A failover to another node is
-/// reported as a note.
+/// Streams the progress of a container image pull or push, each message paired with the node that performs
+/// it. If that node fails and the next one takes over, the stream reports this in a `Note` event.
 pub(super) fn progress<F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(&NodeName, Client) -> F,
@@ -49,7 +50,7 @@ where
 }
 
 struct Attempts<C> {
-    /// The remaining nodes. The first is the current attempt.
+    /// The nodes that have yet to try the container registry request. The first one is trying now.
     remaining: VecDeque<ImageAgent>,
     open: Option<Streaming<ImageEvent>>,
     call: C,
@@ -87,7 +88,8 @@ where
     }
 }
 
-/// Returns whether the node can't reach the registry, or this scheduler can't reach the node.
+/// Whether a registry request failed because of the node: it can't reach the container registry, or this
+/// scheduler can't reach the node.
 fn is_node_failure(status: &Status) -> bool {
     details(status).reason == REGISTRY_UNREACHABLE || root_cause(status).is_some()
 }

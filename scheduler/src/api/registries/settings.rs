@@ -1,12 +1,12 @@
-//! Converts registry settings to and from the entries of a `Registry` object, validates them, and resolves
-//! mirrors. No I/O.
+//! Converts container registry settings to and from the key-value entries of a secret of kind `Registry`,
+//! validates them, and resolves mirrors. No I/O.
 
 use dray_model::image::{DEFAULT_REGISTRY, is_host, registry_name};
 use dray_model::secret::SecretEntries;
 use dray_proto::convert::ValidationError;
 use dray_proto::v1::{Registry, Repository};
 
-/// Encodes registry settings as key-value entries, omitting empty settings.
+/// Encodes container registry settings as a secret's key-value entries, omitting empty settings.
 pub(super) fn entries(registry: &Registry) -> SecretEntries {
     let mirrors = registry.mirrors.join(" ");
     let all = [
@@ -24,7 +24,7 @@ pub(super) fn entries(registry: &Registry) -> SecretEntries {
         .collect()
 }
 
-/// Decodes registry settings from key-value entries.
+/// Decodes container registry settings from a secret's key-value entries.
 pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> Registry {
     let text =
         |key| entries.get(key).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default();
@@ -45,14 +45,15 @@ pub(super) fn merged(own: &Registry, other: &Registry) -> Registry {
     from_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
-/// Returns the settings of `default` that apply to every registry. Excludes credentials, which must never be
-/// sent to another host.
+/// Returns those settings of the pseudo-registry `default` that apply to every container registry. Excludes
+/// credentials, which must never be sent to another host.
 pub(super) fn shared_defaults(default: Registry) -> Registry {
     let Registry { host, authorities_pem, proxy, keys_pem, .. } = default;
     Registry { host, authorities_pem, proxy, keys_pem, ..Registry::default() }
 }
 
-/// Validates registry settings. Certificates and keys are validated by the node.
+/// Validates container registry settings. Certificates and keys are validated later, by the node that
+/// contacts the registry.
 pub(super) fn check(registry: &Registry) -> Result<(), ValidationError> {
     if registry.host == DEFAULT_REGISTRY {
         let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
@@ -80,7 +81,7 @@ pub(super) fn check(registry: &Registry) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Returns a mirror's host and the name of repository `name` on that mirror.
+/// Returns a registry mirror's host, and the name of repository `name` on that mirror.
 pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
     match mirror.trim_end_matches('/').split_once('/') {
         Some((host, prefix)) => (registry_name(host), format!("{prefix}/{name}")),

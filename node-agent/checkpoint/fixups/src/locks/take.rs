@@ -1,4 +1,4 @@
-//! Acquires a file lock in another process through syscall injection.
+//! Acquires a file lock in another process by making it execute syscalls through ptrace.
 
 use super::{FileLock, LockAccess, LockKind};
 use checkpoint_process::inject::{InjectError, InjectionSession};

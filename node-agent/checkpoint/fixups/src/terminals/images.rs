@@ -69,7 +69,7 @@ struct TerminalFile {
     flags: u32,
     #[prost(bytes, required, tag = "4")]
     owner: Vec<u8>,
-    /// ID of the [`NamedFile`] that holds the terminal's path.
+    /// ID of the CRIU file entry ([`NamedFile`]) that holds the terminal's path.
     #[prost(uint32, optional, tag = "6")]
     named: Option<u32>,
 }
@@ -77,7 +77,7 @@ struct TerminalFile {
 /// A subset of CRIU's `tty_info_entry`.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct TtyInfo {
-    /// Twice the terminal index, plus one for the master.
+    /// CRIU's terminal ID: twice the index under `/dev/pts`, plus one for the master side.
     #[prost(uint32, tag = "1")]
     id: u32,
     #[prost(int32, tag = "6")]
@@ -97,8 +97,8 @@ pub(super) fn have_terminals(images: &Path) -> bool {
     images.join(TTY_INFO_IMAGE).exists()
 }
 
-/// Adds `/dev/tty` paths and terminal sessions to the images. Also fills in any foreground groups of
-/// `terminals` that only the images record.
+/// Adds `/dev/tty` paths and terminal sessions to the CRIU images. Also fills in any foreground process
+/// groups of `terminals` that only the images record.
 pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), TerminalError> {
     patch(&images.join(FILES_IMAGE), add_paths)?;
     patch(&images.join(TTY_INFO_IMAGE), |entries| {
@@ -138,7 +138,7 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
     Ok(())
 }
 
-/// Applies `edit` to the length-prefixed entries of an image and rewrites the file.
+/// Applies `edit` to the length-prefixed entries of a CRIU image and rewrites the file.
 fn patch(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) -> Result<(), TerminalError> {
     let rewrite = || {
         let mut image = fs::read(path)?;

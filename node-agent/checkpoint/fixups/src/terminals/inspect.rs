@@ -35,7 +35,8 @@ pub struct ProcessTerminals {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TerminalFd {
     pub(super) device: TerminalDevice,
-    /// Index under `/dev/pts`. `None` for a `/dev/tty` descriptor whose terminal has been hung up.
+    /// The terminal's index under `/dev/pts`. `None` for a `/dev/tty` descriptor whose terminal has been hung
+    /// up.
     pub(super) number: Option<u32>,
     /// Window size. `None` if the terminal has been hung up.
     pub(super) size: Option<[u16; 4]>,

@@ -1,5 +1,5 @@
 //! Decides which terminal state to record, which uses of terminals block a migration, and what to correct
-//! after a restore. Pure.
+//! after a restore. Does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -29,7 +29,7 @@ pub enum TerminalBlocker {
     TooMany,
 }
 
-/// Formats the blocker as a phrase that follows the name of the process.
+/// Formats the reason why a terminal blocks migration, as a phrase that follows the name of the process.
 impl fmt::Display for TerminalBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -48,7 +48,7 @@ impl fmt::Display for TerminalBlocker {
 }
 
 impl TerminalBlocker {
-    /// Returns a hint for the user on how to remove the blocker.
+    /// Returns a hint for the user on how to stop this use of a terminal from blocking migration.
     pub fn advice(self) -> &'static str {
         match self {
             Self::NotOpen | Self::NoSession => "run the container without `tty: true`",
@@ -133,7 +133,8 @@ fn opener(number: u32, processes: &[ProcessTerminals]) -> Option<&ProcessTermina
         .or_else(|| holder(number, TerminalDevice::Slave, processes))
 }
 
-/// Returns the process with the lowest PID that has a terminal open through the given device.
+/// Returns the process with the lowest PID that has a terminal open through the given device (master, slave
+/// or `/dev/tty`).
 fn holder(number: u32, device: TerminalDevice, processes: &[ProcessTerminals]) -> Option<&ProcessTerminals> {
     let holders =
         descriptors(processes).filter(|(_, open)| open.device == device && open.number == Some(number));

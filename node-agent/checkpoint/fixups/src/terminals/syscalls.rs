@@ -1,4 +1,4 @@
-//! Syscalls injected into restored processes to set up their terminals.
+//! Syscalls that restored processes are made to execute through ptrace, to set up their terminals.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +17,7 @@ use checkpoint_process::sys::ptrace;
 /// Path of the pseudoterminal multiplexer, which creates a new terminal on every open.
 pub(super) const PTMX_PATH: &[u8] = b"/dev/pts/ptmx\0";
 
-/// A terminal ioctl to inject into a process (ioctl_tty(2)).
+/// A terminal ioctl that a restored process is made to execute through ptrace (ioctl_tty(2)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TerminalIoctl {
     /// `TIOCSCTTY`: makes the terminal the controlling terminal of the process, which is a session leader.
@@ -28,8 +28,9 @@ pub(super) enum TerminalIoctl {
     SetForeground(Option<i32>),
 }
 
-/// Makes the tracee create all terminals from 0 to `last`, because the kernel always assigns the lowest free
-/// index. Returns their masters; the tracee keeps none open.
+/// Makes the ptraced process create the pseudoterminals with all indices from 0 to `last`: an index can't be
+/// chosen, because the kernel always assigns the lowest free one. Returns their masters; the process keeps
+/// none open.
 pub(super) fn create_terminals(
     session: &mut InjectionSession,
     last: u32,
@@ -49,7 +50,8 @@ pub(super) fn open_slave(master: &OwnedFd, size: [u16; 4]) -> io::Result<OwnedFd
     Ok(ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
 }
 
-/// Temporarily installs a terminal's slave descriptor in the tracee and injects one ioctl on it.
+/// Temporarily installs a terminal's slave descriptor in the ptraced process, and makes it execute one ioctl
+/// on it.
 pub(super) fn inject_ioctl(
     session: &mut InjectionSession,
     slave: &OwnedFd,
@@ -74,8 +76,8 @@ fn set_foreground(session: &mut InjectionSession, fd: i32, group: i32) -> Result
     })
 }
 
-/// Puts an empty process group in the foreground. The kernel accepts only a non-empty group, so the session
-/// leader forks a temporary child to populate it.
+/// Makes an empty process group the terminal's foreground group. The kernel accepts only a non-empty group,
+/// so the session leader forks a temporary child to populate it.
 fn set_empty_foreground(
     session: &mut InjectionSession,
     fd: i32,

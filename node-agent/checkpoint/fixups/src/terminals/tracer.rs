@@ -30,13 +30,13 @@ use checkpoint_memory::dirty::process::container_pid;
 use checkpoint_process::inject::{InjectError, InjectionSession};
 use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, StopReason};
 
-/// The highest terminal index that CRIU can dump.
+/// The highest pseudoterminal index (under `/dev/pts`) that CRIU can dump.
 const PTY_INDEX_MAX: u32 = 1000;
 
 /// Length of the x86-64 `syscall` instruction.
 const SYSCALL_BYTES: u64 = 2;
 
-/// Master or slave descriptors, keyed by terminal index.
+/// Pseudoterminal master or slave descriptors, keyed by the index under `/dev/pts`.
 type TerminalFds = BTreeMap<u32, OwnedFd>;
 
 /// Handle to the thread that traces restored processes to set up their terminals.
@@ -45,16 +45,18 @@ pub(super) struct TracerThread {
     thread: JoinHandle<()>,
 }
 
-/// State of the terminal tracer thread. PIDs are in the container's PID namespace.
+/// State of the thread that ptraces restored processes to set up their terminals. PIDs are in the container's
+/// PID namespace.
 #[derive(Default)]
 struct Tracer {
-    /// Terminals that init has yet to create.
+    /// Pseudoterminals that the restored init process has yet to create.
     to_create: Vec<Terminal>,
     /// Terminal index by PID, for session leaders that have yet to acquire their controlling terminal.
     leaders: BTreeMap<i32, u32>,
-    /// Terminals not yet handed to CRIU, with their masters.
+    /// Pseudoterminals that were created in advance and not yet handed to CRIU, with their masters, by index.
     masters: BTreeMap<u32, (Terminal, OwnedFd)>,
-    /// Index of the terminal most recently offered to each process.
+    /// For each process, the index of the pseudoterminal most recently substituted as the result of CRIU's
+    /// open of `ptmx`.
     offered: BTreeMap<i32, u32>,
     slaves: TerminalFds,
 }
@@ -67,7 +69,8 @@ struct SyscallEntry {
 }
 
 impl TracerThread {
-    /// Starts tracing a restored init while CRIU waits in `post-setup-namespaces`.
+    /// Starts ptracing a restored container's init process while CRIU waits in its `post-setup-namespaces`
+    /// hook.
     pub(super) fn start(init: i32, terminals: Vec<Terminal>) -> Result<Self, TerminalError> {
         let is_in_order = terminals.is_sorted_by(|one, next| one.number < next.number);
         if !is_in_order || terminals.iter().any(|terminal| terminal.number > PTY_INDEX_MAX) {
@@ -84,8 +87,8 @@ impl TracerThread {
         Ok(Self { slaves, thread })
     }
 
-    /// Joins the tracer thread and returns the slaves of the controlling terminals. Call this in
-    /// `post-restore`.
+    /// Joins the ptrace thread and returns the slave descriptors of the restored controlling terminals. Call
+    /// this in CRIU's `post-restore` hook.
     pub(super) fn finish(self) -> Result<TerminalFds, TerminalError> {
         // The thread sends its result before detaching from the last process. If there is no result yet, it
         // is waiting for a syscall that will never come, and exits when the processes are killed.
@@ -123,8 +126,8 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a syscall of this process may still need intercepting. Until the terminals are
-    /// created, only init is traced.
+    /// Returns whether a syscall of this restored process may still need intercepting to set up terminals.
+    /// Until the terminals are created, only the container's init process is traced.
     fn needs_syscall_stops(&self, process: i32) -> bool {
         let opens = self.masters.values().any(|(terminal, _)| terminal.openers.contains(&process));
         opens || !self.to_create.is_empty() || self.leaders.contains_key(&process)
@@ -206,7 +209,8 @@ impl SyscallEntry {
         OFlags::from_bits_retain(u32::try_from(self.registers.rdx).unwrap_or(0))
     }
 
-    /// Runs `errand` to inject syscalls, then makes the process re-enter the intercepted syscall.
+    /// Runs `work` to inject syscalls into the ptraced process, then makes it re-enter the intercepted
+    /// syscall.
     fn inject_before<T>(
         &self,
         work: impl FnOnce(&mut InjectionSession) -> Result<T, InjectError>,
@@ -219,7 +223,7 @@ impl SyscallEntry {
         done
     }
 
-    /// Skips the intercepted syscall and runs `errand` to inject syscalls instead.
+    /// Skips the ptraced process's intercepted syscall and runs `work` to inject other syscalls instead.
     fn inject_instead<T>(
         &self,
         work: impl FnOnce(&mut InjectionSession) -> Result<T, InjectError>,

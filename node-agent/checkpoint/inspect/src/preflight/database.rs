@@ -17,15 +17,16 @@ const HEADER: [u8; 16] = *b"SQLite format 3\0";
 /// SQLite's minimum page size. The size of a database file is always a multiple of it.
 const SMALLEST_PAGE_BYTES: u64 = 512;
 
-/// Returns whether `fd` is an SQLite database that is open read-write on overlayfs or tmpfs.
+/// Returns whether `fd` is an SQLite database that is open read-write on overlayfs or tmpfs. A migration
+/// would change its inode number, which breaks SQLite.
 pub(super) fn would_break(pid: i32, fd: i32, file: &Metadata) -> bool {
     let may_be = file.is_file() && file.nlink() > 0 && file.len().is_multiple_of(SMALLEST_PAGE_BYTES);
     // Reading fails if the file is empty or was closed in the meantime.
     may_be && probe_file(pid, fd).unwrap_or(false)
 }
 
-/// Checks the file system, access mode and header through a duplicate of `fd`. Reopening the file would break
-/// any lease on it.
+/// Checks whether `fd` is an SQLite database open read-write on overlayfs or tmpfs. Uses a duplicate of `fd`,
+/// because reopening the file would break any file lease on it.
 fn probe_file(pid: i32, fd: i32) -> io::Result<bool> {
     let process = pidfd_open(Pid::from_raw(pid).ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
     let file = File::from(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);

@@ -30,7 +30,8 @@ const SHUT_BOTH: u8 = 3;
 const SHOW_NAME_PEER_AND_QUEUES: u32 = 1 | 4 | 8 | 16;
 /// Size of `struct inet_diag_msg` (linux/inet_diag.h).
 const INET_MESSAGE_BYTES: usize = 72;
-/// Offset of `idiag_rqueue`: the number of unread bytes or, for a listener, of unaccepted connections.
+/// Offset of `idiag_rqueue` in `struct inet_diag_msg`: the number of unread bytes or, for a listener, of
+/// unaccepted connections.
 const RECV_QUEUE_OFFSET: usize = 56;
 const FAMILIES: [i32; 2] = [libc::AF_INET, libc::AF_INET6];
 /// TCP states from `enum tcp_state`. The `u32` constants below are bit masks of these states.
@@ -41,9 +42,10 @@ const HALF_OPEN: u32 = 1 << 3 | 1 << 12;
 const FIN_UNACKED: u32 = 1 << 4 | 1 << 9 | 1 << 11;
 /// TCP states in which the socket hasn't received the peer's FIN yet.
 const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
-/// Offset of `idiag_inode`, which is 0 if no process owns the socket.
+/// Offset of `idiag_inode` in `struct inet_diag_msg`. The inode is 0 if no process owns the socket.
 const INODE_OFFSET: usize = 68;
-/// The attribute that holds `struct tcp_info`, followed by the offset of its `tcpi_notsent_bytes` field.
+/// The sock_diag(7) attribute type that holds `struct tcp_info`. The next constant is the offset of its
+/// `tcpi_notsent_bytes` field.
 const INET_INFO: u16 = 2;
 const NOT_SENT_OFFSET: usize = 144;
 /// Maximum size of one netlink response from the kernel.
@@ -60,7 +62,7 @@ pub(crate) struct UnixSocket {
     pub(crate) waiting: Vec<u64>,
     /// For a listener, the maximum length of its accept queue.
     pub(crate) backlog: u32,
-    /// Number of bytes that the next read would return.
+    /// Number of bytes that the next read from the Unix socket would return.
     pub(super) unread: u32,
 }
 
@@ -75,8 +77,8 @@ pub struct PendingSockets {
     pub half_open: u32,
     /// Bytes of unread UDP datagrams, which CRIU drops.
     pub unread: u32,
-    /// Inodes of TCP sockets whose local peer was closed with data still to deliver. CRIU doesn't see the
-    /// closed socket.
+    /// Inodes of TCP sockets whose peer in the same task was closed with data still to deliver. CRIU doesn't
+    /// see the closed socket, so that data would be lost.
     pub closed_peer_inodes: BTreeSet<u64>,
     /// Number of TCP connections that the task has closed but that still have unsent data.
     pub unsent: usize,
@@ -97,7 +99,8 @@ pub struct AcceptQueue {
 }
 
 impl PendingSockets {
-    /// Returns whether no pending socket state prevents a dump. Ignores `unread` and `unsent`.
+    /// Returns whether the sockets have no in-flight state that prevents a CRIU dump. Ignores unread UDP
+    /// datagrams (`unread`) and closed connections with unsent data (`unsent`).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -160,15 +163,15 @@ pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> 
     Ok(waiting.map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE))).collect())
 }
 
-/// Returns the local ports that have a half-open connection. A client counts as gone after two
-/// retransmissions.
+/// Returns the local ports that have a half-open TCP connection. Ignores handshakes with two or more
+/// retransmissions, whose client is presumed gone.
 pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
     let open = tcp_sockets(pid, HALF_OPEN)?.into_iter().filter(|message| message[3] < 2);
     Ok(open.map(|message| address(&message, LOCAL).port()).collect())
 }
 
-/// Returns whether an orphaned TCP socket still has unsent data. The peer counts as gone after three
-/// retransmissions.
+/// Returns whether a TCP socket that its process has closed still has unsent data. Returns false after three
+/// retransmissions, when the peer is presumed gone.
 fn is_closed_with_unsent_data(message: &[u8]) -> bool {
     let first = split(&message[INET_MESSAGE_BYTES..], 4, 2);
     let mut attributes = std::iter::successors(first, |(_, _, rest)| split(rest, 4, 2));
@@ -177,7 +180,8 @@ fn is_closed_with_unsent_data(message: &[u8]) -> bool {
         && attributes.any(|(kind, info, _)| kind == INET_INFO && read_u32(info, NOT_SENT_OFFSET) > 0)
 }
 
-/// Returns the inodes of the sockets that still expect data from an orphaned local socket in `ending`.
+/// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that its process
+/// has closed. `ending` lists the closing sockets.
 fn sockets_with_closed_peer(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
     // Either end may be an IPv6 socket with an IPv4-mapped address.
     let ends = |message: &[u8], order: [EndpointOffsets; 2]| {
@@ -227,7 +231,7 @@ fn family_byte(number: i32) -> Option<u8> {
     u8::try_from(number).ok()
 }
 
-/// The bodies of the netlink messages that make up one response.
+/// The bodies of the netlink messages that make up one sock_diag(7) response.
 type Bodies = Vec<Vec<u8>>;
 
 /// Sends sock_diag(7) requests in the network namespace of `pid` and returns one response per request.

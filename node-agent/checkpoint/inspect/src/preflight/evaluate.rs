@@ -1,4 +1,5 @@
-//! Evaluates the facts collected about a container and returns its migration blockers. Does no I/O.
+//! Finds what would block a container's migration, from the information collected about its processes. Does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ const TERMINAL_NUMBER_MAX: u64 = 1000;
 /// The pathname that `/proc` shows for all memfd_secret(2) memory.
 const SECRET_MEMORY: &str = "/secretmem (deleted)";
 
-/// Returns a container's migration blockers. `provided` lists the mount points that a restore will provide.
+/// Returns everything that would block a container's migration. `provided` lists the mount points that a
+/// restore will provide.
 pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec<Blocker> {
     // A chrooted init doesn't show the container's mounts, so every file would appear to be outside the
     // container.
@@ -42,8 +44,8 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     blockers
 }
 
-/// Returns a blocker if the restored container would exceed its memory limit. Mapped files don't count,
-/// because the kernel reclaims their pages first.
+/// Returns a migration blocker if the restored container would exceed its memory limit. Mapped files don't
+/// count, because the kernel reclaims their pages first.
 fn over_limit(facts: &ContainerFacts) -> Option<Blocker> {
     let limit = facts.limit_bytes?;
     let of = |process: &ProcessFacts| process.memory.own_bytes + process.memory.shared_bytes;
@@ -112,7 +114,7 @@ fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -
 const SUPPORTED_ANON_INODES: [&str; 7] =
     ["eventfd", "eventpoll", "inotify", "signalfd", "timerfd", "fanotify", "pidfd"];
 
-/// Returns the object behind a descriptor if CRIU can't checkpoint it.
+/// Returns the kernel object behind a file descriptor if CRIU can't checkpoint it.
 fn unsupported(fd: &Descriptor) -> Option<UnsupportedObject> {
     if fd.is_semaphore {
         return Some(UnsupportedObject::Semaphore);
@@ -240,8 +242,8 @@ fn sockets(processes: &[ProcessFacts]) -> impl Iterator<Item = (&ProcessFacts, &
     all.filter(|(_, fd)| fd.socket.is_some())
 }
 
-/// Returns a blocker if the peer of a Unix socket is outside the container. `open` holds the inodes of all
-/// sockets that the container's processes have open.
+/// Returns a migration blocker if the peer of a Unix socket is outside the container. `open` holds the inodes
+/// of all sockets that the container's processes have open.
 fn outside_peer(
     process: &ProcessFacts,
     fd: &Descriptor,
@@ -266,7 +268,8 @@ fn not_accepted(process: &ProcessFacts, fd: &Descriptor, facts: &ContainerFacts)
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
 }
 
-/// Returns a blocker for each file that is open in the container and locked by a process outside it.
+/// Returns a migration blocker for each file that is open in the container and locked by a process outside
+/// it.
 ///
 /// A lock can belong to the container even if the kernel reports another PID as its holder: a flock(2) lock
 /// belongs to the open file description, which children keep after the locking process exits.

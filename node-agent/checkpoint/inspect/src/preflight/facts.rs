@@ -1,5 +1,5 @@
-//! Collects the facts that the preflight checks need about a container's processes from `/proc`. Evaluating
-//! them is left to a separate module.
+//! Collects from `/proc` what the migration preflight checks need to know about a container's processes. A
+//! separate module evaluates it.
 
 use crate::proc::{Fields, ProcDir};
 use dray_linux::mountinfo::{self, MountEntry};
@@ -34,7 +34,7 @@ const ELF_CLASS: (usize, u8) = (4, 1);
 /// The unit of `st_blocks` (stat(2)).
 const BLOCK_BYTES: u64 = 512;
 
-/// The facts collected about a container for the preflight checks.
+/// Information collected about a container for the migration preflight checks.
 #[derive(Debug, Clone)]
 pub(super) struct ContainerFacts {
     pub(super) init: ProcessFacts,
@@ -50,7 +50,7 @@ pub(super) struct ContainerFacts {
     pub(super) mounts: Vec<Mount>,
     /// The Unix sockets in the container's network namespace, keyed by inode.
     pub(super) unix: BTreeMap<u64, UnixSocket>,
-    /// Listeners with connections that stayed unaccepted across several scans.
+    /// TCP listeners with connections that stayed unaccepted across several scans of the container.
     pub(super) waiting: Vec<AcceptQueue>,
     /// The file locks of all processes on the node.
     pub(super) locks: Vec<locks::LockEntry>,
@@ -58,7 +58,7 @@ pub(super) struct ContainerFacts {
     pub(super) limit_bytes: Option<u64>,
 }
 
-/// The facts collected about one process.
+/// Information collected about one process for the migration preflight checks.
 #[derive(Debug, Clone)]
 pub(super) struct ProcessFacts {
     /// Host PID.
@@ -69,8 +69,8 @@ pub(super) struct ProcessFacts {
     pub(super) session: i32,
     /// Host PID of the process that traces this one, or 0 if there is none.
     pub(super) tracer: i32,
-    /// Whether the process has pending signals while its user has too many queued. The kernel only counts
-    /// queued signals per user.
+    /// Whether the process has pending real-time signals while its user has too many signals queued to
+    /// migrate. The kernel counts queued signals only per user, not per process.
     pub(super) has_many_signals: bool,
     /// The soft `RLIMIT_NOFILE`.
     pub(super) open_files_max: Option<u64>,
@@ -112,8 +112,8 @@ pub(super) struct Mount {
     pub(super) device: String,
 }
 
-/// Collects the facts about one process, except for its memory usage, which is slow to read (see
-/// [`memory()`]).
+/// Collects what the migration preflight checks need to know about one process, except for its memory usage,
+/// which is slow to read (see [`memory()`]).
 pub(super) fn process(pid: i32, budget: &mut MemoryBudget) -> io::Result<ProcessFacts> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let dir = ProcDir::of(pid)?;

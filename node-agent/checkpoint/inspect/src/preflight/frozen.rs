@@ -13,7 +13,7 @@ use super::{database, facts};
 use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 
-/// Returns a blocker if a frozen container must not be dumped right now.
+/// Returns the reason, if any, why CRIU must not dump a frozen container right now.
 ///
 /// # Errors
 /// Fails if the container's processes can't be listed.

@@ -1,4 +1,4 @@
-//! Additional preflight checks for multi-container tasks.
+//! Additional pre-migration (preflight) checks for tasks with several containers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use super::{PreflightError, diag};
 use checkpoint_process::freezer::{Freezer, FreezerError};
 
 impl PreflightReport {
-    /// Merges the report for one container into the report for its task.
+    /// Merges one container's preflight report into the report for its whole task.
     pub fn add(&mut self, container: &str, other: PreflightReport) {
         let named =
             |blocker| Blocker::InContainer { container: container.to_owned(), blocker: Box::new(blocker) };

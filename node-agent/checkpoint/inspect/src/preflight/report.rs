@@ -28,8 +28,8 @@ pub struct PreflightReport {
     /// Total memory of all processes, in bytes. Shared memory and mapped files count once. Pages shared
     /// copy-on-write since a fork count once per process, because a restore duplicates them.
     pub resident_bytes: u64,
-    /// The part of `resident_bytes` that is shared memory without a backing file. All of that memory is
-    /// compared while the container is frozen.
+    /// The part of `resident_bytes` that is shared memory without a backing file. A migration compares all of
+    /// that memory with the target's copy while the container is frozen.
     pub shared_bytes: u64,
     /// Memory in huge pages, in bytes.
     pub huge_bytes: u64,
@@ -46,7 +46,7 @@ pub struct PreflightReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reason", rename_all = "camelCase")]
 pub enum Blocker {
-    /// A blocker in one container of a multi-container task.
+    /// A reason that blocks migration, found in one container of a multi-container task.
     InContainer { container: String, blocker: Box<Blocker> },
     /// Two containers have the same pipe or deleted file open. After a restore, each would have its own copy.
     OpenTwice { path: PathBuf },
@@ -69,7 +69,7 @@ pub enum Blocker {
         /// Maximum size of a deleted file that can be migrated.
         limit_bytes: u64,
     },
-    /// A zombie process has a session leader that is also a zombie.
+    /// A zombie process has a session leader that is also a zombie, which makes CRIU's restore hang.
     Zombies {
         /// Command name of the zombie process.
         command: String,
@@ -132,9 +132,10 @@ pub enum Blocker {
         /// The file system type.
         kind: String,
     },
-    /// The container has a mount on a `/proc` or `/sys` path that doesn't exist on the target.
+    /// The container has a mount on a `/proc` or `/sys` path that doesn't exist on the migration's target
+    /// node.
     NoSuchPath { path: PathBuf },
-    /// A process runs a 32-bit binary, which the target's kernel doesn't support.
+    /// A process runs a 32-bit binary, which the target node's kernel doesn't support.
     Bits32 { process: Name },
     /// The restored container would exceed its memory limit, because a restore duplicates pages that are
     /// shared copy-on-write since a fork.
@@ -149,21 +150,22 @@ pub enum Blocker {
         of: TargetResource,
         /// Bytes required.
         needed: u64,
-        /// Bytes available on the target.
+        /// Bytes available on the migration's target node.
         available: u64,
     },
-    /// The source node's run directory has too little free space for the checkpoint.
+    /// The source node agent's run directory has too little free space for the CRIU images.
     SourceRunDirFull {
         /// Bytes required.
         needed: u64,
-        /// Bytes available on the source.
+        /// Bytes available on the migration's source node.
         available: u64,
     },
-    /// The target's CRIU is older than the source's and may be unable to read the checkpoint images.
+    /// The target node's CRIU is older than the source node's and may be unable to read the checkpoint
+    /// images.
     OlderCriu {
-        /// CRIU version on the source.
+        /// CRIU version on the migration's source node.
         source: String,
-        /// CRIU version on the target.
+        /// CRIU version on the migration's target node.
         target: String,
     },
 }
@@ -193,7 +195,7 @@ impl fmt::Display for TargetResource {
     }
 }
 
-/// Formats the blocker as `<problem>: <remedy>`.
+/// Formats the migration blocker as `<problem>: <remedy>`.
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.problem(), self.advice())
@@ -201,8 +203,8 @@ impl fmt::Display for Blocker {
 }
 
 impl Blocker {
-    /// Returns whether `later`, from a subsequent scan, is the same blocker. Ignores changes in the number of
-    /// pending connections and in memory usage.
+    /// Returns whether `later`, from a subsequent preflight scan, is the same migration blocker. Ignores
+    /// changes in the number of pending connections and in memory usage.
     pub(super) fn is_same_as(&self, later: &Blocker) -> bool {
         match (self, later) {
             (
@@ -327,7 +329,7 @@ impl Blocker {
         }
     }
 
-    /// Tells the user how to resolve the blocker.
+    /// Tells the user how to resolve the problem that blocks the migration.
     #[must_use]
     pub fn advice(&self) -> &'static str {
         match self {

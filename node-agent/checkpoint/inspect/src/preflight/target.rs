@@ -19,7 +19,8 @@ const VSYSCALL32_SYSCTL: &str = "/proc/sys/abi/vsyscall32";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TargetRequirements {
-    /// The container's mount points under `/proc` and `/sys`, which must exist on the target.
+    /// The container's mount points under `/proc` and `/sys`, which must exist on the migration's target
+    /// node.
     pub paths: BTreeSet<PathBuf>,
     /// Memory required by the container's processes.
     pub memory_bytes: u64,
@@ -31,9 +32,9 @@ pub struct TargetRequirements {
     pub disk_bytes: u64,
     /// Space that the checkpoint occupies in the agent's run directory.
     pub checkpoint_bytes: u64,
-    /// CRIU version on the source.
+    /// CRIU version on the migration's source node.
     pub criu: String,
-    /// First host UID of the range that the source allocates to containers.
+    /// First host UID of the range that the migration's source node allocates to containers.
     pub first_id: u32,
 }
 
@@ -41,7 +42,7 @@ pub struct TargetRequirements {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TargetCapacity {
-    /// The required paths that don't exist on the target.
+    /// The container's mount points under `/proc` and `/sys` that don't exist on the migration's target node.
     pub absent: BTreeSet<PathBuf>,
     /// Memory available without swapping.
     pub memory_bytes: u64,
@@ -73,8 +74,8 @@ impl TargetRequirements {
         }
     }
 
-    /// Returns a blocker for each requirement that the target doesn't meet. The caller compares CRIU versions
-    /// separately.
+    /// Returns a migration blocker for each of the container's requirements that the target node doesn't
+    /// meet. The caller compares CRIU versions separately.
     #[must_use]
     pub fn unmet(&self, offer: &TargetCapacity) -> Vec<Blocker> {
         let paths = self.paths.intersection(&offer.absent).cloned();
@@ -116,8 +117,8 @@ impl TargetCapacity {
     }
 }
 
-/// Returns whether `path` exists under `/proc` or `/sys`. The source node chooses the path, so it must not be
-/// able to probe other files on this node.
+/// Returns whether `path` exists under `/proc` or `/sys`. Other paths are refused, because the migration's
+/// source node chooses the path and must not be able to probe this node's files.
 fn kernel_has(path: &Path) -> bool {
     (path.starts_with("/proc") || path.starts_with("/sys"))
         && path.components().all(|part| part != Component::ParentDir)

@@ -25,8 +25,9 @@ const KIND_INET: u32 = 4;
 const KIND_UNIX: u32 = 5;
 const KIND_INOTIFY: u32 = 8;
 const KIND_PACKET: u32 = 10;
-/// Other allowed file types: pipe, FIFO, eventfd, epoll, signalfd, terminal, netlink socket, namespace,
-/// timerfd, memfd and pidfd. Excludes fanotify, tun, BPF maps and plugin files.
+/// CRIU's type codes for the other kinds of open file that a restore allows: pipe, FIFO, eventfd, epoll,
+/// signalfd, terminal, netlink socket, namespace, timerfd, memfd and pidfd. Excludes fanotify, tun, BPF maps
+/// and plugin files.
 const OTHER_KINDS: [u32; 11] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 18, 20];
 
 const NAMED_ID: u32 = 1;
@@ -43,19 +44,20 @@ const HANDLE_PATH: u32 = 4;
 const DELETED_FILE: u32 = 1;
 const DELETED_REMAP_ID: u32 = 2;
 const DELETED_KIND: u32 = 3;
-/// Remap type of a deleted file that is restored from another hard link to it.
+/// CRIU's remap type for a deleted open file that is restored from another hard link to it.
 const LINKED: u32 = 0;
-/// Remap type of a deleted file that is recreated from a ghost file image.
+/// CRIU's remap type for a deleted open file that is recreated from a copy in the CRIU images (a ghost file).
 const GHOST: u32 = 1;
 const GHOST_MODE: u32 = 3;
-/// Number of bytes read from a ghost file image: enough for its metadata, which precedes the file contents.
+/// Number of bytes to read from CRIU's copy of a deleted file (a ghost file image): enough for its metadata,
+/// which precedes the file contents.
 const GHOST_HEADER_BYTES: u64 = 8 << 10;
 
 /// A file that CRIU opens by its path.
 struct NamedFile {
     path: PathBuf,
     final_symlink: FinalSymlink,
-    /// The file's mount ID, if the images specify one.
+    /// The file's mount ID, if the CRIU images specify one.
     mount: Option<u32>,
 }
 
@@ -152,9 +154,9 @@ fn check_watches(inotify: &RawMessage<'_>, tree: &MountTree) -> Result<(), Image
     Ok(())
 }
 
-/// Validates a deleted open file. CRIU temporarily restores the file's name as a hard link to a remap file,
-/// and finally removes the remap file, as root, from the deleted file's mount. A remap file must not be a
-/// symlink, because other paths could resolve through it.
+/// Validates a deleted open file in the CRIU images. CRIU temporarily restores the file's name as a hard link
+/// to a stand-in (the remap file), and finally removes the stand-in, as root, from the deleted file's mount.
+/// The stand-in must not be a symlink, because other paths could resolve through it.
 fn check_deleted(
     images: &ImageDir<'_>,
     entry: &RawMessage<'_>,
@@ -176,8 +178,8 @@ fn check_deleted(
     Ok(())
 }
 
-/// Validates a ghost file and returns whether CRIU follows a symlink at the end of its path. CRIU creates a
-/// ghost directory at exactly that path.
+/// Validates a ghost file (CRIU's copy of a deleted open file) and returns whether CRIU follows a symlink at
+/// the end of its path. It does for a deleted directory, which it recreates at exactly that path.
 fn check_ghost(
     images: &ImageDir<'_>,
     number: u32,

@@ -9,22 +9,22 @@ use std::path::Path;
 
 use super::{AddedRestriction, ImageValidationError, require};
 
-/// Allowlist of the image types that a container dump produces. Excludes types that make CRIU run binaries or
-/// reconfigure the kernel (links, routes, firewall rules, tmpfs archives, binfmt_misc, AppArmor, BPF maps),
-/// and legacy formats in which credentials and files would bypass validation.
+/// Allowlist of the CRIU image types that a container dump produces. Excludes types that make CRIU run
+/// binaries or reconfigure the kernel (links, routes, firewall rules, tmpfs archives, binfmt_misc, AppArmor,
+/// BPF maps), and legacy formats in which credentials and files would bypass validation.
 const ALLOWED_IMAGE_KINDS: &str = "
     inventory pstree core ids mm pagemap pagemap-shmem pages fs seccomp cgroup
     userns pidns timens utsns mountpoints ipcns-var ipcns-shm ipcns-msg ipcns-sem
     files fdinfo filelocks remap-fpath ghost-file memfd pipes-data fifo-data sk-queues tcp-stream tty-info tty-data
 ";
 
-/// Files that Dray adds to the image directory. CRIU ignores them.
+/// Files that Dray adds to the CRIU image directory. CRIU ignores them.
 const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
 
 /// A CRIU image directory that contains only allowed image types.
 pub(super) struct ImageDir<'a> {
     dir: &'a Path,
-    /// The names of the images, without `.img`.
+    /// The names of the CRIU image files, without `.img`.
     names: BTreeSet<String>,
     added_restrictions: BTreeSet<AddedRestriction>,
 }
@@ -54,14 +54,14 @@ impl<'a> ImageDir<'a> {
         self.names.contains(name)
     }
 
-    /// Reads a required image.
+    /// Reads a CRIU image file. Fails if it is missing or too large.
     pub(super) fn read(&self, name: &str) -> Result<Image, ImageValidationError> {
         let image = self.read_prefix(name, IMAGE_BYTES_MAX)?;
         require!((image.bytes.len() as u64) < IMAGE_BYTES_MAX, "{name}.img is too large");
         Ok(image)
     }
 
-    /// Reads at most `most_bytes` from the start of a required image.
+    /// Reads at most `max_bytes` from the start of a CRIU image file. Fails if it is missing.
     pub(super) fn read_prefix(&self, name: &str, max_bytes: u64) -> Result<Image, ImageValidationError> {
         require!(self.has(name), "{name}.img is missing");
         let path = self.dir.join(format!("{name}.img"));
@@ -73,7 +73,7 @@ impl<'a> ImageDir<'a> {
         Ok(Image { name: name.to_owned(), bytes })
     }
 
-    /// Fills `into` from a required image, starting at `offset`.
+    /// Fills `into` from a CRIU image file, starting at `offset`.
     pub(super) fn read_at(
         &self,
         name: &str,
@@ -84,7 +84,7 @@ impl<'a> ImageDir<'a> {
         File::open(&path).and_then(|file| file.read_exact_at(into, offset)).map_err(failed(&path))
     }
 
-    /// Rewrites an image with new entries and records the restrictions that this adds.
+    /// Rewrites a CRIU image file with new entries and records the security restrictions that this adds.
     pub(super) fn rewrite(
         &mut self,
         image: &Image,
@@ -96,9 +96,9 @@ impl<'a> ImageDir<'a> {
         fs::write(&path, [image.split().0, &wire::encode_body(entries)].concat()).map_err(failed(&path))
     }
 
-    /// Strips the cgroup image and returns the restrictions that validation added. The shim creates the
-    /// cgroups and has CRIU ignore them, but CRIU would still write the image's cgroup properties, as root,
-    /// to files that the image names.
+    /// Strips the cgroup settings from the CRIU images and returns the security restrictions that validation
+    /// added. The container's shim creates the cgroups and has CRIU ignore them, but CRIU would still write
+    /// the dumped cgroup properties, as root, to files that the images name.
     pub(super) fn finish(mut self) -> Result<BTreeSet<AddedRestriction>, ImageValidationError> {
         if self.has("cgroup") {
             let image = self.read("cgroup")?;
@@ -113,18 +113,20 @@ impl Image {
         wire::entries(self.split().1)
     }
 
-    /// Returns the image's first entry. For most images, it is the only one that CRIU reads.
+    /// Returns the first protobuf entry of the CRIU image file. For most image types, it is the only one that
+    /// CRIU reads.
     pub(super) fn first(&self) -> Result<RawMessage<'_>, MalformedMessage> {
         self.entries().next().ok_or(MalformedMessage::Corrupt)?
     }
 
-    /// Splits the image into its magic numbers, which CRIU checks, and its body.
+    /// Splits the CRIU image file into its magic numbers, which CRIU checks, and its body.
     fn split(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at_checked(if self.name == "inventory" { 4 } else { 8 }).unwrap_or_default()
     }
 }
 
-/// Strips a `cgroup.proto` entry down to the cgroup set IDs, which threads refer to.
+/// Strips an entry of CRIU's cgroup image (`cgroup.proto`) down to the cgroup set IDs, which threads refer
+/// to.
 fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, MalformedMessage> {
     const SETS: u32 = 1;
     const SET_NUMBER: u32 = 1;
@@ -138,7 +140,7 @@ fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, Malform
     Ok(emptied)
 }
 
-/// Returns an image's type: its name without the numeric suffix.
+/// Returns a CRIU image file's type: its name without the numeric suffix.
 fn kind(name: &str) -> &str {
     let numbered =
         name.rsplit_once('-').filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));

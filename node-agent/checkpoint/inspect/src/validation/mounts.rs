@@ -23,8 +23,8 @@ const ROOT: u32 = 6;
 const POINT: u32 = 7;
 const SUPERBLOCK_FLAGS: u32 = 17;
 const KEY: u32 = 18;
-/// Mount fields that must be zero: propagation, plugins, the legacy external key, and the deleted-source
-/// flag.
+/// The protobuf fields of a CRIU mount entry that must be zero: propagation, plugins, the legacy external
+/// key, and the deleted-source flag.
 const ZERO_FIELDS: [u32; 6] = [10, 11, 12, 13, 15, 16];
 
 /// CRIU's type codes for the kernel filesystems of which it may mount a fresh instance.
@@ -34,7 +34,8 @@ const TMPFS: u32 = 5;
 /// CRIU's type codes for binfmt_misc and autofs, whose restore does more than mount them.
 const FORBIDDEN_KINDS: [u32; 2] = [4, 18];
 
-/// Read-only, nosuid, nodev and noexec. These bits are the same in `MS_*`, `ST_*` and `MOUNT_ATTR_*`.
+/// The mount flags read-only, nosuid, nodev and noexec. These bits are the same in `MS_*`, `ST_*` and
+/// `MOUNT_ATTR_*`.
 const RESTRICTIONS: u64 = 0xf;
 /// Allowed mount flags. CRIU passes the flags to mount(2), where others could turn the call into a bind or
 /// move mount.
@@ -49,10 +50,11 @@ const ALLOWED_FLAGS: u64 = RESTRICTIONS
     | libc::MS_MANDLOCK
     | libc::MS_NOSYMFOLLOW;
 
-/// Mount entries keyed by mount point. Parents sort before their submounts.
+/// The mount entries of the CRIU images, keyed by mount point. Parents sort before their submounts.
 type MountTable<'a> = BTreeMap<PathBuf, RawMessage<'a>>;
 
-/// Validates the mounts, adds missing masked and read-only paths, and returns the container's mount tree.
+/// Validates the mounts in the CRIU images, adds missing masked and read-only paths, and returns the
+/// container's mount tree.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     spec: &RestoreSpec,
@@ -85,7 +87,7 @@ pub(super) fn validate(
     Ok(tree)
 }
 
-/// Adds the missing mounts for masked and read-only paths.
+/// Adds the mounts that this node requires for masked and read-only paths, if the CRIU images lack them.
 fn add_protective_mounts(
     table: &mut MountTable<'_>,
     spec: &RestoreSpec,

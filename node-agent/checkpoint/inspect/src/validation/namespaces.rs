@@ -1,9 +1,10 @@
 //! Validates that all processes are restored into the container's namespaces, with the UID and GID maps that
 //! this node assigns.
 //!
-//! The images give each namespace an ID, and the inventory holds the IDs of the dumping CRIU's own
-//! namespaces. If init has the same ID as CRIU for a namespace, it stays in the restoring CRIU's namespace,
-//! which is the host's. Field numbers come from CRIU's `inventory.proto`, `core.proto` and `userns.proto`.
+//! The CRIU images give each namespace an ID, and `inventory.img` holds the IDs of the dumping CRIU's own
+//! namespaces. If the container's init has the same ID as CRIU for a namespace, it stays in the restoring
+//! CRIU's namespace, which is the host's. Field numbers come from CRIU's `inventory.proto`, `core.proto` and
+//! `userns.proto`.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,8 @@ const INVENTORY_NAMES_BY_ID: u32 = 4;
 const INVENTORY_NETWORK_LOCK: u32 = 11;
 const INVENTORY_PLUGINS: u32 = 12;
 
-/// Required inventory field values. Other values would make CRIU read different bytes or images than were
-/// validated, or run iptables.
+/// Required field values in CRIU's `inventory.img`, as (field number, value). Other values would make CRIU
+/// read different bytes or image files than were validated, or run iptables.
 const REQUIRED_INVENTORY: [(u32, u32); 3] =
     [(INVENTORY_VERSION, 2), (INVENTORY_NAMES_BY_ID, 1), (INVENTORY_NETWORK_LOCK, 2)];
 
@@ -28,8 +29,8 @@ const PID: u32 = 5;
 const NETWORK: u32 = 6;
 const MOUNT: u32 = 9;
 const USER: u32 = 10;
-/// Field numbers and names of the validated namespaces. The cgroup namespace is omitted: the container
-/// inherits the one that the shim created for CRIU.
+/// Protobuf field numbers and names of the namespaces that are validated in the CRIU images. The cgroup
+/// namespace is omitted: the container inherits the one that its shim created for CRIU.
 const NAMESPACES: [(u32, &str); 7] = [
     (PID, "pid"),
     (NETWORK, "network"),
@@ -40,10 +41,10 @@ const NAMESPACES: [(u32, &str); 7] = [
     (12, "time"),
 ];
 
-/// Field numbers of the UID map and the GID map.
+/// Protobuf field numbers of the UID map and the GID map in CRIU's `userns.proto`.
 const ID_MAPS: [u32; 2] = [1, 2];
 
-/// Validates the namespaces of all processes and returns the ID of the mount namespace.
+/// Validates the namespaces of all processes in the CRIU images and returns the ID of the mount namespace.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     shares: Option<SharedNamespaces>,
@@ -61,7 +62,7 @@ pub(super) fn validate(
     let enters = images.has(&format!("pidns-{}", own.number(PID)?));
     require!(
         enters == shares_pids && (first.pid != 1) == shares_pids,
-        "the PID namespace in the images does not match the container's shareProcessNamespace setting"
+        "the PID namespace in the CRIU images does not match the container's shareProcessNamespace setting"
     );
     others.iter().try_for_each(|process| check_same(images, process, &own))?;
     check_id_maps(images, own.number(USER)?, ids)?;
@@ -72,11 +73,11 @@ fn check_inventory(inventory: &RawMessage<'_>) -> Result<(), ImageValidationErro
     for (field, value) in REQUIRED_INVENTORY {
         require!(
             inventory.number(field)? == value,
-            "the images were dumped with CRIU options that Dray does not use"
+            "the checkpoint was dumped with CRIU options that Dray does not use"
         );
     }
     let has_plugins = inventory.has(INVENTORY_PLUGINS) && !inventory.bytes(INVENTORY_PLUGINS)?.is_empty();
-    require!(!has_plugins, "the images require a CRIU plugin, which is unsupported");
+    require!(!has_plugins, "the checkpoint requires a CRIU plugin, which is unsupported");
     Ok(())
 }
 

@@ -49,8 +49,8 @@ pub(super) enum FinalSymlink {
 }
 
 impl MountTree {
-    /// Adds a mount, which must be the topmost one at its path: a masking mount underneath `/proc` would hide
-    /// nothing.
+    /// Adds a mount to the container's mount tree. It must sit on top of whatever is mounted at its path,
+    /// because a masking mount that is itself covered by `/proc` would hide nothing.
     pub(super) fn mount(&mut self, mount: MountEntry, parent: u32) -> Result<(), ImageValidationError> {
         let point = &mount.point;
         let is_on_top = point.as_os_str() == "/" || self.check(point, FinalSymlink::Followed)?.id == parent;
@@ -60,7 +60,8 @@ impl MountTree {
         Ok(())
     }
 
-    /// Validates a path and returns the mount that contains it. The file need not exist.
+    /// Validates that a path from the CRIU images stays inside the container, and returns the mount that
+    /// contains it. The file need not exist.
     pub(super) fn check(
         &self,
         path: &Path,

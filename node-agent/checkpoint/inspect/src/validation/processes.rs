@@ -17,7 +17,8 @@ const CORE_THREAD: u32 = 5;
 
 const TASK_STATE: u32 = 1;
 const TASK_LIMITS: u32 = 8;
-/// Legacy per-process fields for the seccomp mode and filter. CRIU prefers them over the per-thread fields.
+/// Protobuf field numbers of the legacy per-process seccomp mode and filter in CRIU's `core.proto`. CRIU
+/// prefers them over the per-thread fields.
 const TASK_OLD_SECCOMP: [u32; 2] = [11, 12];
 const LIMITS_EACH: u32 = 1;
 const LIMIT_HARD: u32 = 2;
@@ -29,8 +30,8 @@ const THREAD_SECCOMP_FILTER: u32 = 12;
 const CREDENTIALS_IDS: RangeInclusive<u32> = 1..=8;
 const CREDENTIALS_GROUPS: u32 = 14;
 const CREDENTIALS_NO_NEW_PRIVILEGES: u32 = 18;
-/// Field numbers of the inheritable, permitted, effective, bounding and ambient capability sets, each a list
-/// of 32-bit words.
+/// Protobuf field numbers, in CRIU's `creds.proto`, of the inheritable, permitted, effective, bounding and
+/// ambient capability sets, each a list of 32-bit words.
 const CREDENTIALS_CAPABILITIES: [u32; 5] = [9, 10, 11, 12, 19];
 
 /// CRIU's task state for a zombie process.
@@ -50,11 +51,11 @@ pub(super) struct DumpedProcess {
 #[derive(Clone, Copy)]
 pub(super) struct DumpedThread {
     pub(super) seccomp_mode: u32,
-    /// Index of the thread's oldest filter in the seccomp image's filter list.
+    /// Index of the thread's oldest seccomp filter in the filter list of CRIU's `seccomp.img`.
     pub(super) first_filter: u32,
 }
 
-/// Validates and returns all processes in the images. The first is the ancestor of all others.
+/// Validates and returns all processes in the CRIU images. The first is the ancestor of all others.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     security: &RestoreSecurityContext,
@@ -78,7 +79,7 @@ pub(super) fn validate(
     Ok(processes)
 }
 
-/// Validates one thread. Returns `None` for a zombie, which never runs any code.
+/// Validates one thread in the CRIU images. Returns `None` for a zombie, which never runs any code.
 fn validate_thread(
     images: &mut ImageDir<'_>,
     security: &RestoreSecurityContext,

@@ -44,19 +44,19 @@ pub(super) fn ensure_filters(
     images.rewrite(&image, &[list], [AddedRestriction::SeccompFilter])
 }
 
-/// The seccomp filter chains of all threads in the images.
+/// The seccomp filter chains of all threads in the CRIU images.
 struct FilterChains<'a> {
     filters: Vec<RawMessage<'a>>,
-    /// For each filter in the image, whether no thread has referenced it yet. CRIU never shares an entry
-    /// between threads.
+    /// For each seccomp filter in the CRIU images, whether no thread has referenced it yet. CRIU never shares
+    /// an entry between threads.
     is_unused: Vec<bool>,
     required: &'a [Vec<u8>],
 }
 
 impl FilterChains<'_> {
-    /// Ensures that all threads of a process get this node's filters. Either the main thread installs its
-    /// filters with TSYNC, or each thread installs its own. With a mix of both, the kernel installs nothing
-    /// for the main thread, and CRIU mistakes the return value for success.
+    /// Ensures that all threads of a restored process get this node's seccomp filters. Either the main thread
+    /// installs its filters with TSYNC, or each thread installs its own. With a mix of both, the kernel
+    /// installs nothing for the main thread, and CRIU mistakes the return value for success.
     fn ensure_process(
         &mut self,
         DumpedProcess { pid, threads }: &DumpedProcess,
@@ -76,7 +76,8 @@ impl FilterChains<'_> {
         Ok(())
     }
 
-    /// Adds any of this node's filters that are missing from the chain starting at index `first`.
+    /// Adds any of this node's seccomp filters that are missing from the thread's filter chain, which starts
+    /// at index `first`.
     fn add_missing(&mut self, first: usize, flags: u32) -> Result<(), ImageValidationError> {
         let mut missing: Vec<_> = self.required.iter().collect();
         let mut next = Some(first);

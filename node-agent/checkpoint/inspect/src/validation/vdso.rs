@@ -43,8 +43,8 @@ pub(super) fn check(images: &ImageDir<'_>, process: &DumpedProcess) -> Result<()
     Ok(())
 }
 
-/// Reads a range of a process's memory, if the images contain all of it. Adjacent page runs are contiguous in
-/// the pages image.
+/// Reads a range of a dumped process's memory, if the CRIU images contain all of it. Pages that are adjacent
+/// in memory are also contiguous in CRIU's pages file.
 fn read(
     images: &ImageDir<'_>,
     pid: u32,
@@ -94,8 +94,8 @@ fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
     Some(number(loaded_at) == 0 && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES))
 }
 
-/// Returns whether `vdso` is identical to this kernel's. The code of a genuine vDSO may look like an
-/// out-of-bounds symbol by chance.
+/// Returns whether `vdso` is identical to this kernel's. Such a vDSO is accepted even if it fails the symbol
+/// check, because its code may look like an out-of-bounds symbol by chance.
 fn is_host_vdso(vdso: &[u8]) -> bool {
     read_host_vdso(vdso.len()).is_some_and(|ours| ours == vdso)
 }

@@ -1,5 +1,5 @@
 //! Checks that restored processes stay within the container's security context on this node. Nothing from the
-//! source is trusted.
+//! migration's source node is trusted.
 //!
 //! [`crate::validation`] has already validated the CRIU images. This module queries the kernel for what CRIU
 //! actually restored, so that a forged image gains nothing if the validator and CRIU parse it differently.

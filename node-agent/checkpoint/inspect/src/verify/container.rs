@@ -19,15 +19,15 @@ use checkpoint_process::freezer::Freezer;
 /// Maximum number of threads that inspect a container in parallel.
 const INSPECTION_THREADS_MAX: usize = 8;
 
-/// Time limit for each phase of an inspection. The container controls how much there is to inspect and stays
-/// frozen throughout.
+/// Time limit for each phase of reading a frozen container's state from the kernel. The container controls
+/// how much there is to read and stays frozen throughout.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The overflow ID that the kernel shows for a UID or GID that isn't mapped in the container.
 const NOBODY: u32 = 65534;
 
-/// The side of a migration on which a container is inspected. The source omits facts that it can't determine
-/// reliably; the target omits nothing.
+/// Whether a container's state is being recorded on a migration's source or target node. The source omits
+/// values that it can't determine reliably; the target omits nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Source,
@@ -79,7 +79,8 @@ impl Container {
         self.ids_by_pid.get(&pid).copied().unwrap_or(0)
     }
 
-    /// Returns the host PID of the process that a subject belongs to.
+    /// Returns the host PID of the process that `subject` (a process, thread or descriptor) belongs to, or
+    /// else of the container's init.
     pub(super) fn pid_of(&self, subject: FactSubject) -> io::Result<i32> {
         let (FactSubject::Process(id) | FactSubject::Thread(id, _) | FactSubject::Descriptor(id, _)) =
             subject
@@ -130,7 +131,7 @@ fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
     id.checked_sub(from).filter(|offset| *offset < count).map(|offset| to + offset)
 }
 
-/// Runs `look` on all items in parallel and returns the results in item order.
+/// Runs `inspect_with_deadline` on all items in parallel and returns the results in item order.
 pub(super) fn inspect_each<T: Sync, R: Send>(
     items: &[T],
     into: &mut Snapshot,

@@ -1,9 +1,9 @@
 //! Checksums of all memory of a frozen container, and of its deleted files and memfds, for `verify: contents`.
 //!
-//! The source computes the checksums before CRIU modifies the processes and sends them with the images. The
-//! target recomputes them from the restored processes once the pager has filled in every page. They therefore
-//! cover the dirty page tracker, the transfer, CRIU and the pager. Files that have a path are verified with
-//! their directory tree or volume instead.
+//! The source node computes the checksums before CRIU modifies the processes and sends them with the CRIU
+//! images. The target node recomputes them from the restored processes once the pager (userfaultfd handler)
+//! has filled in every page. They therefore cover the dirty page tracker, the transfer, CRIU and the pager.
+//! Files that have a path are verified with their directory tree or volume instead.
 
 use crate::manifest::CONTENTS_FILE;
 use std::collections::BTreeSet;
@@ -28,12 +28,12 @@ const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
 /// How much address space one read of `pagemap` covers.
 const PAGEMAP_STEP_BYTES: u64 = 32 << 20;
 
-/// The checksums of one container.
+/// The checksums of one container's memory, deleted files and memfds.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ContentChecksums {
     sums: Checksums,
-    /// Container PID, start and end of each mapping owned by the source's kernel. CRIU may rewrite these
-    /// mappings on the target.
+    /// Container PID, start and end of each memory mapping that isn't checksummed because the source node's
+    /// kernel owns it, such as the vDSO. CRIU may rewrite these mappings on the target node.
     skipped: Vec<(u32, u64, u64)>,
 }
 
@@ -61,7 +61,8 @@ struct ChecksumPass<'a> {
 }
 
 impl ContentChecksums {
-    /// Computes the checksums of a container on the source. All of the container's threads must be stopped.
+    /// Computes the memory checksums of a container on a migration's source node. All of the container's
+    /// threads must be stopped.
     pub(super) fn of_source(container: &Container) -> io::Result<Self> {
         Self::default().read(container)
     }
@@ -70,7 +71,8 @@ impl ContentChecksums {
         fs::write(images.join(CONTENTS_FILE), serde_json::to_vec(self)?)
     }
 
-    /// Verifies a restored container against the checksums in its image directory, if there are any.
+    /// Verifies a restored container's memory against the checksums in its CRIU image directory, if there are
+    /// any.
     pub(super) fn verify(container: &Container, images: &Path) -> Result<(), VerifyError> {
         if !has_contents(images) {
             return Ok(());
@@ -92,8 +94,8 @@ impl ContentChecksums {
     }
 }
 
-/// Returns whether the image directory includes content checksums. If so, all of the container's memory must
-/// be present before `post-restore` ends.
+/// Returns whether the CRIU image directory includes memory checksums. If so, all of the container's memory
+/// must be present before CRIU's `post-restore` hook ends, so that it can be checked.
 #[must_use]
 pub fn has_contents(images: &Path) -> bool {
     images.join(CONTENTS_FILE).exists()
@@ -184,9 +186,9 @@ impl Mapping<'_> {
     }
 }
 
-/// Adds the pages of a private file mapping that are backed by file data. Reading the holes of a memfd or
-/// tmpfs file would allocate them, which can exceed the task's memory limit. A mapping may also extend
-/// terabytes past the end of its file.
+/// Adds to `pages` those pages of a private file mapping that are backed by file data, so that only they are
+/// checksummed. Reading the holes of a memfd or tmpfs file would allocate them, which can exceed the task's
+/// memory limit. A mapping may also extend terabytes past the end of its file.
 fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
     let (span, offset, path) = (mapping.span, mapping.offset, mapping.file_path(pid));
     if !fs::metadata(&path)?.is_file() {
@@ -213,7 +215,8 @@ fn parse(smaps: &str) -> Vec<Mapping<'_>> {
     all
 }
 
-/// Parses `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`.
+/// Parses the header line of a mapping in `/proc/PID/smaps`, such as
+/// `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`.
 fn parse_header(line: &str) -> Option<Mapping<'_>> {
     let (mut fields, hex) = (line.splitn(6, ' '), |digits| u64::from_str_radix(digits, 16).ok());
     let (start, end) = fields.next()?.split_once('-')?;

@@ -1,6 +1,6 @@
 //! Reads a container's state from the kernel, without modifying the container or touching its memory.
 //!
-//! A [`Inspection`] has four phases, so that most of the work can overlap with CRIU's.
+//! An [`Inspection`] has four phases, so that most of the work can overlap with CRIU's.
 //!
 //! - The source reads the mappings while CRIU stops the threads. CRIU then waits for [`Inspection::threads`]. The
 //!   other two phases run during the dump.
@@ -28,28 +28,29 @@ use objects::{ObjectContext, OpenObject};
 
 pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";
 
-/// Number of objects that one thread inspects per batch. A smaller batch isn't worth another thread.
+/// Number of open kernel objects (pipes, sockets and the like) that one thread inspects per batch. A smaller
+/// batch isn't worth another thread.
 const OBJECT_BATCH_SIZE: usize = 16;
 
 /// The file descriptor numbers of each process.
 pub(super) type ProcessFds = Vec<(Process, Vec<i32>)>;
 
-/// An inspection in progress, holding the facts recorded so far.
+/// An unfinished reading of a container's state from the kernel, with the values recorded so far.
 #[derive(Default)]
 pub(super) struct Inspection {
     snapshot: Snapshot,
     objects: Vec<OpenObject>,
 }
 
-/// Runs all inspection phases in sequence and returns the snapshot.
+/// Runs all inspection phases in sequence and returns the container's recorded state.
 pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
     let mut look = Inspection::mappings(container)?;
     let numbers = look.threads(container)?;
     look.processes(container, &numbers)?.finish(container, StdioPipes::default())
 }
 
-/// Returns the descriptors listed in a snapshot. `/proc` can't be used during a restore, when the processes
-/// also hold some of CRIU's descriptors.
+/// Returns each process's file descriptor numbers as recorded before the dump. `/proc` can't be used during a
+/// restore, when the processes also hold some of CRIU's descriptors.
 pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds {
     let mut by_id = BTreeMap::<u32, Vec<i32>>::new();
     for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == OBJECT) {
@@ -73,8 +74,8 @@ impl Inspection {
         Ok(look)
     }
 
-    /// Inspects the threads and the other state that CRIU disturbs: it adds descriptors and changes socket
-    /// options.
+    /// Records the container's threads, and the other state that CRIU's dump disturbs by adding file
+    /// descriptors and changing socket options.
     pub(super) fn threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
         let processes = &container.processes;
         self.snapshot.record(
@@ -109,7 +110,8 @@ impl Inspection {
         Ok(self)
     }
 
-    /// Inspects the objects behind the descriptors and the namespaces, and returns the finished snapshot.
+    /// Inspects the kernel objects behind the file descriptors, and the namespaces. Returns the container's
+    /// complete recorded state.
     pub(super) fn finish(self, container: &Container, stdio: StdioPipes) -> io::Result<Snapshot> {
         let Self { mut snapshot, objects } = self;
         thread::scope(|scope| {
@@ -127,8 +129,8 @@ impl Inspection {
     }
 }
 
-/// Keeps the first descriptor of each object, and records each other descriptor as an alias of that one.
-/// Inode numbers can't be recorded, because a migration changes them.
+/// Keeps the first file descriptor of each pipe, socket or deleted file, and records each other descriptor as
+/// an alias of that one. Inode numbers can't be recorded instead, because a migration changes them.
 fn distinct(opened: impl Iterator<Item = OpenObject>, into: &mut Snapshot) -> Vec<OpenObject> {
     let mut firsts = BTreeMap::new();
     let is_first = |object: &OpenObject| {

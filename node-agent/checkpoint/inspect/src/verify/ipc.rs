@@ -11,8 +11,8 @@ use super::container::pidfd;
 use super::snapshot::{Fact, FactSubject, Snapshot};
 use checkpoint_process::sys::process::control_segment;
 
-/// The non-permission bits of a segment's mode, each with its fact name and the shmctl(2) command that sets
-/// it.
+/// The non-permission bits of a System V shared memory segment's mode, each with the name under which it is
+/// recorded and the shmctl(2) command that sets it.
 const SEGMENT_FLAGS: [(u32, &str, i32); 2] = [
     (0o2000, "the locked System V segment", libc::SHM_LOCK),
     (0o1000, "the removed System V segment", libc::IPC_RMID),
@@ -48,7 +48,8 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
     Ok(())
 }
 
-/// Locks a segment or marks it for removal in the calling thread's IPC namespace. Ignores unrelated facts.
+/// Locks a System V shared memory segment or marks it for removal in the calling thread's IPC namespace, as
+/// `fact` (a property recorded before the dump) says. Ignores unrelated facts.
 pub(super) fn reapply(fact: &Fact<'_>) -> io::Result<()> {
     let mark = SEGMENT_FLAGS.iter().find(|mark| mark.1 == fact.name);
     mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))

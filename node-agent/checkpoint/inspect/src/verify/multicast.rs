@@ -19,9 +19,9 @@ use checkpoint_process::sys::socket;
 const ADDRESS_BYTES: usize = 128;
 /// The size of `struct group_req`: an interface and a group. `struct group_filter` adds a mode, a count and the sources.
 const REQUEST_BYTES: usize = 8 + ADDRESS_BYTES;
-/// Maximum number of sources in a filter (`mld_max_msf`; `igmp_max_msf` is lower).
+/// Maximum number of source addresses in a multicast source filter (`mld_max_msf`; `igmp_max_msf` is lower).
 const SOURCES_MAX: u32 = 64;
-/// The snapshot's names for `MCAST_EXCLUDE` and `MCAST_INCLUDE`.
+/// The names under which the multicast filter modes `MCAST_EXCLUDE` and `MCAST_INCLUDE` are recorded.
 const MODES: [&str; 2] = ["joined", "joined-for"];
 
 /// A multicast group on a network interface.
@@ -61,8 +61,8 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<MulticastGroup> {
     four.chain(six).collect()
 }
 
-/// Records a socket's memberships, such as `239.1.2.3%eth0` with the value `joined-for 10.0.0.7`. Sources
-/// listed after `joined` are blocked.
+/// Records a socket's multicast group memberships, such as `239.1.2.3%eth0` with the value
+/// `joined-for 10.0.0.7`. Source addresses listed after a plain `joined` are blocked.
 pub(super) fn record(
     socket: &Socket<'_>,
     subject: FactSubject,

@@ -25,11 +25,11 @@ const OFF: &[i32] = &[0];
 const ON: &[i32] = &[1];
 const ALWAYS: &[i32] = &[];
 
-/// Size of the largest option value, a `struct timeval`.
+/// Size of the largest socket option value, a `struct timeval`.
 const VALUE_BYTES_MAX: usize = 16;
 
-/// Socket options that can require a capability. They are never reapplied, because the thread that does so
-/// has all capabilities in the container.
+/// Socket options that can require a capability. They are never reapplied after a restore, because the thread
+/// that reapplies options has all capabilities in the container and would bypass that check.
 const PRIVILEGED: [&str; 3] = ["SO_MARK", "SO_PRIORITY", "IP_TRANSPARENT"];
 
 /// The only socket option with a string value.
@@ -42,7 +42,7 @@ struct OptionGroup {
     options: &'static [OptionSpec],
 }
 
-/// The options that CRIU changes while it dumps a socket.
+/// The socket options that CRIU changes while it dumps a socket.
 const CHANGED_BY_DUMP: OptionGroup = OptionGroup {
     level: SOL_SOCKET,
     applies: |_| true,

@@ -47,8 +47,9 @@ pub(super) fn record(
     Ok(())
 }
 
-/// Makes each process call `listen` again on its listeners, as the user that originally called it. The
-/// processes must still have all capabilities, as they do in CRIU's `post-restore` hook.
+/// Makes each restored process call `listen` again on its Unix listeners as the original user, so that
+/// clients see the right peer credentials. The processes must still have all capabilities, as they do in
+/// CRIU's `post-restore` hook.
 pub(super) fn restore_listener_credentials(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
         let (FactSubject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?)
@@ -112,8 +113,8 @@ fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Opti
     })
 }
 
-/// Attaches the BPF program to the container's cgroup for the cgroup's lifetime. Returns the map that holds
-/// the credential overrides.
+/// Attaches the BPF program that overrides `SO_PEERCRED` to the container's cgroup, for the cgroup's
+/// lifetime. Returns the BPF map that holds each socket's replacement credentials.
 fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
     let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
     let lacking = || {
@@ -126,7 +127,7 @@ fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
     Ok(overrides)
 }
 
-/// Builds the getsockopt(2) hook, which runs after the kernel's own handler
+/// Builds the BPF getsockopt(2) hook that overrides `SO_PEERCRED`. It runs after the kernel's own handler
 /// (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`, `optval`, `optval_end`)
 /// and three integers (`level`, `optname`, `optlen`).
 fn program(overrides: i32) -> Vec<u64> {

@@ -1,7 +1,7 @@
 //! Reapplies state that CRIU loses to a restored container, from outside the container.
 //!
-//! A failure to reapply a fact isn't fatal by itself. The subsequent comparison detects what is still missing
-//! and reports the failure as the cause.
+//! A failure to reapply one recorded property isn't fatal by itself. The subsequent comparison with the
+//! original container detects what is still missing and reports the failure as the cause.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,7 +31,8 @@ use crate::proc::{Fields, ProcDir};
 use checkpoint_process::inject::inject_syscalls;
 use checkpoint_process::sys::sched;
 
-/// The first error from reapplying state, per category and subject.
+/// The first error from reapplying state that CRIU lost, per category of state and per process, thread or
+/// descriptor.
 pub(super) type ReapplyErrors = BTreeMap<(Row, FactSubject), io::Error>;
 
 /// The capabilities needed to modify the container's processes. All others are dropped, so that the kernel
@@ -48,8 +49,8 @@ const SOCKET_AND_PIPE_MAGICS: [i64; 2] = [0x534f_434b, 0x5049_5045];
 /// The size of an inotify event without a name.
 const EVENT_BYTES: u64 = 16;
 
-/// Caps the resource limits in a snapshot at this process's hard limits, which no container on this node may
-/// exceed.
+/// Caps the resource limits in a container's recorded state at this process's hard limits, which no container
+/// on this node may exceed.
 pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
     for fact in had.take(Row::Limits).facts(Row::Limits) {
         let own = resource(&fact).and_then(|resource| sched::limit(0, resource, None));
@@ -123,8 +124,8 @@ pub(super) fn reapply_all(
     })
 }
 
-/// Resolves the subjects of facts to descriptors and threads. Caches the last descriptor, because facts about
-/// one subject are consecutive.
+/// Finds the restored file descriptor or thread that a recorded property belongs to. Caches the last
+/// descriptor, because the properties of one descriptor are consecutive.
 struct SubjectResolver<'a> {
     container: &'a Container,
     open: Option<(FactSubject, OwnedFd)>,
@@ -147,7 +148,10 @@ impl SubjectResolver<'_> {
                 self.threads.insert(Fields::of(&ProcDir::of(tid)?.read("status")?).innermost("NSpid"), tid);
             }
         }
-        self.threads.get(&thread).copied().ok_or_else(|| io::Error::other("thread not found"))
+        self.threads
+            .get(&thread)
+            .copied()
+            .ok_or_else(|| io::Error::other("thread not found in the restored process"))
     }
 }
 
@@ -155,8 +159,8 @@ fn resource(fact: &Fact<'_>) -> io::Result<u32> {
     (0..).zip(LIMITS).find(|limit| limit.1 == fact.name).map(|limit| limit.0).ok_or_else(|| fact.malformed())
 }
 
-/// Reapplies a resource limit. CRIU sets neither the soft nor the hard limit if the hard limit exceeds this
-/// node's.
+/// Reapplies a resource limit to a restored process. This is needed because CRIU sets neither the soft nor
+/// the hard limit if the hard limit exceeds this node's.
 fn limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
     sched::limit(pid, resource(fact)?, Some(fact.numbers()?)).map(drop)
 }

@@ -1,5 +1,5 @@
-//! A snapshot of a container's kernel state, as a set of named facts. Does no I/O except for reading the
-//! snapshot file.
+//! A snapshot of a container's kernel state, for comparison before and after a migration. It is a set of
+//! facts: named properties such as a socket option. Does no I/O except for reading the snapshot file.
 //!
 //! Facts are text, use IDs as seen inside the container, and contain nothing specific to a node. **Their
 //! exact wording is part of the protocol**, because agents of different versions compare them. Adding a
@@ -16,14 +16,15 @@ use serde::{Deserialize, Serialize};
 use super::Row;
 use crate::validation::AddedRestriction;
 
-/// The names of the facts that hold a thread's name and a descriptor's target.
+/// The names under which a thread's name and a file descriptor's symlink target are recorded.
 pub(super) const NAME: &str = "name";
 pub(super) const OBJECT: &str = "object";
 
-/// Maximum number of characters of a fact's name or value to show in a message.
+/// Maximum number of characters of a recorded property's name or value to show in an error message.
 const SHOWN_CHARACTERS_MAX: usize = 100;
 
-/// The entity that a fact describes. The first number in each variant is the PID inside the container.
+/// The container, process, thread or file descriptor that a recorded property (a fact) describes. The first
+/// number in each variant is the PID inside the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum FactSubject {
@@ -41,7 +42,7 @@ pub(super) struct Fact<'a> {
     pub(super) value: &'a str,
 }
 
-/// A fact of the frozen container that doesn't hold for the restored one.
+/// A recorded property of the original container that is missing or different in the restored one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Difference<'a> {
     pub(super) row: Row,
@@ -51,13 +52,14 @@ pub(super) struct Difference<'a> {
     is: Option<&'a str>,
 }
 
-/// All facts about a container. Facts are stored as lines of tab-separated name and value, so that a thousand
-/// equal facts take one string comparison.
+/// All recorded properties (facts) of a container's kernel state. They are stored as lines of tab-separated
+/// name and value, so that comparing a thousand equal facts takes one string comparison.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Snapshot(BTreeMap<(Row, FactSubject), String>);
 
 impl Snapshot {
-    /// Adds a fact. Neither `name` nor `value` may contain a newline, and `name` must not contain a tab.
+    /// Records one property of the container's state. Neither `name` nor `value` may contain a newline, and
+    /// `name` must not contain a tab.
     pub(super) fn record(&mut self, row: Row, subject: FactSubject, name: impl Display, value: impl Display) {
         let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
     }
@@ -68,7 +70,7 @@ impl Snapshot {
         }
     }
 
-    /// Returns the facts in one category.
+    /// Returns the recorded container properties in one category, such as socket options.
     pub(super) fn facts(&self, row: Row) -> impl Iterator<Item = Fact<'_>> {
         let entries =
             self.0.range((row, FactSubject::Container)..).take_while(move |((of, _), _)| *of == row);
@@ -77,7 +79,7 @@ impl Snapshot {
         })
     }
 
-    /// Removes and returns the facts in one category.
+    /// Removes and returns the recorded container properties in one category, such as resource limits.
     pub(super) fn take(&mut self, row: Row) -> Self {
         Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
     }
@@ -86,8 +88,8 @@ impl Snapshot {
         pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
     }
 
-    /// Returns the facts that are missing from `other`. Extra facts in `other` are ignored; where extras
-    /// matter, a count is recorded as its own fact.
+    /// Returns the recorded container properties that are missing or different in `other`. Extra properties
+    /// in `other` are ignored; where extras matter, a count is recorded as a property of its own.
     pub(super) fn missing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
         let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
         both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
@@ -99,7 +101,7 @@ impl Snapshot {
         })
     }
 
-    /// Formats a difference, for example
+    /// Formats a difference between the original and the restored container, for example
     /// `socket options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
     pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
         let Difference { row, subject, name, was, is } = *difference;
@@ -126,15 +128,15 @@ impl Snapshot {
         Ok(serde_json::to_vec(&self.0.iter().collect::<Vec<_>>())?)
     }
 
-    /// Reads a snapshot from its JSON file.
+    /// Reads a container's recorded kernel state from its JSON file.
     pub(super) fn read(file: &Path) -> io::Result<Self> {
         Ok(Self(serde_json::from_slice::<Vec<_>>(&fs::read(file)?)?.into_iter().collect()))
     }
 }
 
 impl Difference<'_> {
-    /// Returns whether the difference is only the target's kernel rounding a socket timeout up to its tick
-    /// length.
+    /// Returns whether this difference in a restored container is only the target node's kernel rounding a
+    /// socket timeout up to its tick length.
     pub(super) fn is_rounding(&self) -> bool {
         const TICK_US_MAX: i64 = 10_000;
         let micros = |value| {
@@ -148,7 +150,8 @@ impl Difference<'_> {
                 .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
     }
 
-    /// Returns whether image validation caused this difference deliberately by adding `restriction`.
+    /// Returns whether this difference in a restored container is deliberate, because validation of the CRIU
+    /// images added `restriction`.
     pub(super) fn is_due_to(&self, restriction: &AddedRestriction) -> bool {
         let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
         match restriction {
@@ -161,26 +164,26 @@ impl Difference<'_> {
 }
 
 impl Fact<'_> {
-    /// Parses the fact's value as a whitespace-separated list.
+    /// Parses the recorded property's value as a whitespace-separated list.
     pub(super) fn list<T: FromStr>(&self) -> io::Result<Vec<T>> {
         self.value.split_ascii_whitespace().map(|word| word.parse().map_err(|_| self.malformed())).collect()
     }
 
-    /// Parses the fact's value as a whitespace-separated list of exactly `N` items.
+    /// Parses the recorded property's value as a whitespace-separated list of exactly `N` items.
     pub(super) fn numbers<T: FromStr, const N: usize>(&self) -> io::Result<[T; N]> {
         self.list()?.try_into().map_err(|_| self.malformed())
     }
 
     pub(super) fn malformed(&self) -> io::Error {
         io::Error::other(format!(
-            "invalid snapshot value for {}: {}",
+            "invalid value for {} in the container state recorded before the dump: {}",
             sanitize(self.name),
             sanitize(self.value)
         ))
     }
 }
 
-/// Joins values with spaces to form one fact value.
+/// Joins values with spaces to form the value of one recorded container property.
 pub(super) fn join_values<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
 }

@@ -3,8 +3,8 @@
 //! the socket.
 //!
 //! The restored init process therefore renames the file. If the temporary path was unlinked, CRIU would
-//! unlink it again and the file could never be renamed, so the source clears the deleted flag in the CRIU
-//! images.
+//! unlink it again and the file could never be renamed, so the source node clears the socket's deleted flag
+//! in the CRIU images.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -28,7 +28,8 @@ use checkpoint_process::sys::socket;
 
 const FILE: &str = "its file";
 
-/// CRIU's image of open files, followed by its protobuf field numbers (`fdinfo.proto`, `sk-unix.proto`).
+/// The CRIU image file that lists open files. The constants below are its protobuf field numbers
+/// (`fdinfo.proto`, `sk-unix.proto`).
 const IMAGE: &str = "files.img";
 const FILE_UNIX: u32 = 16;
 const UNIX_INODE: u32 = 2;
@@ -80,8 +81,8 @@ fn undeleted<'a>(
     Ok(file)
 }
 
-/// Makes the init process rename socket files to their original paths. Other processes may have changed their
-/// root directory.
+/// Makes the restored container's init process rename Unix socket files to the paths they had before the
+/// dump. Init is used because other processes may have changed their root directory.
 pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in named(had) {
         let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };

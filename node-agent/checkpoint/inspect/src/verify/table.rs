@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The component that restores a category of state on the target.
+/// The component that restores a category of process state on a migration's target node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RestoredBy {
     Criu,
@@ -19,8 +19,8 @@ enum RestoredBy {
 
 macro_rules! compared {
     ($($row:ident $name:literal $carrier:ident $what:literal)*) => {
-        /// A category of state that is compared before a migration commits. Any difference rolls the
-        /// migration back.
+        /// A category of process state that is compared between the original and the restored container
+        /// before a migration commits. Any difference rolls the migration back.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum Row {
@@ -58,7 +58,7 @@ compared! {
     Namespaces "namespaces" Both "Hostname; mounts and their flags; System V objects; symlinks in `/dev`. Other new files in `/dev` and POSIX message queues are never migrated"
 }
 
-/// State that is migrated but not compared, with the reason.
+/// Process state that is migrated but not compared after the restore, each with the reason.
 const NOT_COMPARED: &[(&str, &str)] = &[
     (
         "The contents of memory, files and queues",
@@ -157,20 +157,21 @@ const CHANGES: &[(&str, &str)] = &[
 ];
 
 impl Row {
-    /// Returns all state categories.
+    /// Returns all categories of process state that are compared after a restore.
     pub fn all() -> impl Iterator<Item = Self> {
         COMPARED.iter().map(|row| row.0)
     }
 }
 
-/// Formats the category name that starts a message about a difference.
+/// Formats the name of the state category, which starts a message about a difference between the original and
+/// the restored container.
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(COMPARED[*self as usize].1)
     }
 }
 
-/// Renders the compatibility tables as Markdown.
+/// Renders the tables of what a migration preserves and changes, as Markdown for `docs/compatibility.md`.
 #[must_use]
 pub fn markdown() -> String {
     let mut text =

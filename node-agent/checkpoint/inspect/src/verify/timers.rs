@@ -42,7 +42,7 @@ pub(super) fn record(
     Ok(())
 }
 
-/// Returns whether [`reapply`] handles this fact.
+/// Returns whether this recorded property is a timerfd's armed state, which [`reapply`] restores.
 pub(super) fn can_reapply(fact: &Fact<'_>) -> bool {
     fact.name == STATE
 }

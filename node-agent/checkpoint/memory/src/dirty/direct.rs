@@ -26,14 +26,14 @@ use checkpoint_process::ranges::Ranges;
 /// The longest that a direct I/O read is expected to take.
 pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
 
-/// Scans within this window are merged into one entry, because there may be a hundred scans per
-/// [`DIRECT_READ_MAX`].
+/// The results of dirty-page scans within this time window are merged into one batch, because there may be a
+/// hundred scans per [`DIRECT_READ_MAX`].
 const MERGE_WINDOW: Duration = Duration::from_millis(250);
 
 /// The dirty pages found by the scans within one [`MERGE_WINDOW`].
 #[derive(Debug)]
 struct DirtyBatch {
-    /// End time of the batch's first scan; `last` is that of its last scan.
+    /// End time of the first dirty-page scan merged into this batch; `last` is that of the last one.
     first: Instant,
     last: Instant,
     pages: Ranges,
@@ -46,8 +46,8 @@ pub(super) struct RecentlyDirty {
 }
 
 impl RecentlyDirty {
-    /// Returns the pages that a scan starting at `now` must recheck, because a device may have written to
-    /// them. Expires old batches.
+    /// Returns the pages that a dirty-page scan starting at `now` must recheck, because a direct I/O read may
+    /// have written to them by DMA. Forgets pages that were found dirty too long ago for that.
     pub(super) fn pages_to_recheck(&mut self, now: Instant) -> Ranges {
         let again = self.batches.iter().fold(Ranges::new(), |all, found| all.union(&found.pages));
         while self.batches.pop_front_if(|found| now.duration_since(found.last) >= DIRECT_READ_MAX).is_some() {

@@ -1,4 +1,4 @@
-//! Records the page frame number (PFN) of each page at the last scan.
+//! Records the page frame number (PFN) of each page at the last dirty-page scan.
 //!
 //! A page can change while its soft-dirty bit stays clear. `mremap` moves whole page tables with their bits
 //! (`CONFIG_HAVE_MOVE_PMD`), and a page that is discarded and then read maps the kernel's zero page. In both
@@ -23,7 +23,7 @@ pub(super) struct PageFrames {
 #[derive(Debug)]
 struct Run {
     span: Span,
-    /// Index of the run's first PFN in [`PageFrames::frames`].
+    /// Index of this page range's first page frame number in [`PageFrames::frames`].
     first: usize,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct FrameCursor<'a> {
 }
 
 impl PageFrames {
-    /// Appends a page. Addresses must be pushed in ascending order.
+    /// Appends a page's address and page frame number. Addresses must be pushed in ascending order.
     pub(super) fn push(&mut self, address: u64, frame: u32) {
         let end = address + PAGE_BYTES;
         match self.runs.last_mut() {
@@ -51,8 +51,8 @@ impl PageFrames {
 }
 
 impl FrameCursor<'_> {
-    /// Whether the page at `address` had the PFN `frame` at the last scan. Addresses must not decrease
-    /// between calls.
+    /// Whether the page at `address` had the page frame number `frame` at the last dirty-page scan. Addresses
+    /// must not decrease between calls.
     pub(super) fn was_in(&mut self, address: u64, frame: u32) -> bool {
         let PageFrames { runs, frames } = self.frames;
         while runs.get(self.run).is_some_and(|run| run.span.end <= address) {

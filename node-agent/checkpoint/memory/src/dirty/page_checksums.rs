@@ -9,23 +9,23 @@ use super::read::{PAGE, PageBatch, read_pages};
 use super::shared::{page_checksum, zero_page_checksum};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
-/// Checksums of the target's copies of one process's pages, keyed by address.
+/// Checksums of one process's pages as last sent to the migration's target node, keyed by address.
 #[derive(Debug, Default)]
 pub(super) struct PageChecksums(BTreeMap<u64, u64>);
 
 impl PageChecksums {
-    /// Records the checksums of pages that were sent to the target.
+    /// Records the checksums of pages that were sent to the migration's target node.
     pub(super) fn record_sent<'a>(&mut self, pages: impl Iterator<Item = (u64, &'a [u8])>) {
         self.0.extend(pages.map(|(address, page)| (address, page_checksum(page))));
     }
 
-    /// Records that `pages` are zero (absent) on the target.
+    /// Records that `pages` are zero (absent) on the migration's target node.
     pub(super) fn record_zero(&mut self, pages: &Ranges) {
         self.0.extend(addresses(pages).map(|address| (address, zero_page_checksum())));
     }
 
-    /// Returns those of `pages` that differ from the target's copy. Drops the checksums of addresses outside
-    /// `pages`.
+    /// Returns those of `pages` that differ from the copy on the migration's target node. Drops the checksums
+    /// of addresses outside `pages`.
     pub(super) fn changed(&mut self, pid: i32, pages: &Ranges) -> Ranges {
         self.0.retain(|address, _| pages.contains(*address));
         if pages.is_empty() {
@@ -45,7 +45,7 @@ impl PageChecksums {
         pages.subtract(&same)
     }
 
-    /// Returns those of `pages` that match the target's copy.
+    /// Returns those of `pages` that match the copy on the migration's target node.
     fn unchanged(&self, pid: i32, pages: &Ranges) -> Ranges {
         let mut same = Ranges::new();
         let mut compare = |address: u64, content: u64| {

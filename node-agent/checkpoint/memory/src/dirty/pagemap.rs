@@ -70,8 +70,9 @@ impl Pagemap {
         Ok(())
     }
 
-    /// Adds the pages of `span` to `found`, and their PFNs to `frames`. A page is dirty if its soft-dirty bit
-    /// is set or its PFN has changed. Spans that share a `before` cursor must be in ascending order.
+    /// Adds the present and dirty pages of the address range `span` to `found`, and their page frame numbers
+    /// (PFNs) to `frames`. A page is dirty if its soft-dirty bit is set or its PFN has changed. Ranges that
+    /// share a `before` cursor must be in ascending order.
     pub(super) fn scan_soft_dirty(
         &self,
         span: Span,

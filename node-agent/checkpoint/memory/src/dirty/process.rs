@@ -49,7 +49,8 @@ fn parse_container_pid(status: &str) -> Option<u32> {
     numbers.split_ascii_whitespace().next_back()?.parse().ok()
 }
 
-/// Whether the process runs a 64-bit executable. Syscall injection on the target works only for those.
+/// Whether the process runs a 64-bit executable. Only then can Dray inject syscalls (with ptrace) into the
+/// restored process on the target node.
 fn is_64_bit(pid: i32) -> io::Result<bool> {
     const CLASS_64: u8 = 2;
     let mut header = [0; 5];

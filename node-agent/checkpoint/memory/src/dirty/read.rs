@@ -13,10 +13,10 @@ use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 /// The size of a page in bytes.
 pub(super) const PAGE: usize = size(PAGE_BYTES);
 
-/// Maximum number of bytes per read.
+/// Maximum number of bytes per read of another process's memory.
 const BATCH_BYTES: u64 = 1 << 20;
 
-/// Maximum number of ranges per read (`IOV_MAX`).
+/// Maximum number of address ranges per process_vm_readv(2) call (`IOV_MAX`).
 const BATCH_RANGES_MAX: usize = 1024;
 
 /// An all-zero page, for comparison.
@@ -27,7 +27,8 @@ const ZEROS: [u8; PAGE] = [0; PAGE];
 pub struct PageBatch<'a> {
     /// The address of the first page.
     pub address: u64,
-    /// The content of the pages. All-zero pages occur only in file mappings.
+    /// The content of the memory pages. It includes all-zero pages only for file mappings; elsewhere they are
+    /// skipped.
     pub bytes: &'a [u8],
 }
 
@@ -41,9 +42,10 @@ impl<'a> PageBatch<'a> {
 /// The outcome of [`read_pages`] for each requested page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PageReadOutcome {
-    /// The pages that were passed to the sink.
+    /// The memory pages that were read and passed to the caller's `sink` callback.
     pub delivered: Ranges,
-    /// The all-zero pages, which weren't passed to the sink. The target must discard any copy it has.
+    /// The all-zero pages, which weren't passed to the caller's `sink` callback. The migration's target node
+    /// must discard any copy it has.
     pub zero: Ranges,
     /// The pages that couldn't be read. In a running process they were unmapped meanwhile: pass them to
     /// [`super::DirtyPageTracker::mark_dirty`]. In a frozen process they indicate an error.
@@ -59,7 +61,7 @@ pub enum PageReadError<E> {
         #[source]
         cause: io::Error,
     },
-    /// The caller's sink returned an error.
+    /// The caller's callback for receiving the pages returned an error.
     #[error("failed to deliver memory pages")]
     Sink(#[source] E),
 }
@@ -152,7 +154,8 @@ impl PageReadOutcome {
     }
 }
 
-/// Groups the pages of `span` into runs of the same kind. `content` starts at the span's first page.
+/// Groups the pages of `span` into contiguous ranges of the same kind: with content, zero or unreadable.
+/// `content` starts at the span's first page.
 fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(PageKind, Span)> {
     let mut runs: Vec<(PageKind, Span)> = Vec::new();
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
@@ -176,7 +179,8 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads the ranges into the buffer, back to back. Returns the unreadable pages.
+    /// Reads the address ranges in `batch` from the process's memory into the buffer, back to back. Returns
+    /// the unreadable pages.
     fn fill(&mut self, batch: &[Span]) -> io::Result<Ranges> {
         let total: usize = batch.iter().map(|span| size(span.bytes())).sum();
         let remote: Vec<RemoteIoVec> = batch

@@ -1,8 +1,8 @@
 //! Change detection for anonymous shared memory.
 //!
 //! The kernel can't report which shared pages are dirty: a process's dirty bits disappear when it exits, and
-//! a write through a file descriptor sets none. So each scan reads all shared memory and compares each page
-//! with the checksum of the target's copy.
+//! a write through a file descriptor sets none. So each dirty-page scan reads all shared memory and compares
+//! each page with the checksum of the copy on the migration's target node.
 //!
 //! Each segment is transferred through a single process: the first that has mapped all of it writable and has
 //! no guard pages in it (those can be neither read nor written). If there is no such process, the segment is
@@ -27,7 +27,7 @@ use super::{ProcessScan, ScanError};
 use checkpoint_process::bounded;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
-/// Number of pages per read, chosen to fit in the CPU cache.
+/// Number of shared memory pages to read and checksum at a time, chosen to fit in the CPU cache.
 const CHUNK_PAGES: usize = 64;
 
 /// The anonymous shared memory segments of one container.
@@ -37,13 +37,13 @@ pub(super) struct SharedMemory {
     segments: BTreeMap<u64, Segment>,
 }
 
-/// A shared memory segment, and the process through which it is transferred.
+/// A shared memory segment, and the one process as part of whose memory it is migrated.
 #[derive(Debug)]
 struct Segment {
     pid: i32,
-    /// The segment's address range in process `pid`.
+    /// The shared memory segment's address range in process `pid`.
     span: Span,
-    /// Checksums of the target's copies of the pages.
+    /// Checksums of the pages as last sent to the migration's target node.
     sums: SparseChecksums,
 }
 
@@ -62,7 +62,7 @@ impl SparseChecksums {
             [page % CHUNK_PAGES]
     }
 
-    /// Records that the target has no data for `pages`.
+    /// Records that the migration's target node has no data for `pages`.
     fn clear(&mut self, pages: Range<usize>) {
         let mut empty = Vec::new();
         for (number, group) in self.0.range_mut(pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES)) {
@@ -76,8 +76,8 @@ impl SparseChecksums {
 }
 
 impl SharedMemory {
-    /// Picks the process through which each segment is transferred, and adds the segment's mapping to that
-    /// process's scan result.
+    /// Picks the one process as part of whose memory each shared memory segment is migrated, and adds the
+    /// segment's mapping to that process's dirty-page scan result.
     pub(super) fn assign_segments(&mut self, processes: &mut [ProcessScan]) {
         let mut before = std::mem::take(&mut self.segments);
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
@@ -105,8 +105,9 @@ impl SharedMemory {
         }
     }
 
-    /// Compares shared memory with the target's checksums, adds the present and dirty pages to `processes`,
-    /// and returns the time taken. Read errors are ignored unless `is_exact` (the container is frozen).
+    /// Compares shared memory with the checksums of what the target node has, adds the present and dirty
+    /// pages to `processes`, and returns the time taken. Read errors are ignored unless `is_exact` (the
+    /// container is frozen).
     pub(super) fn compare(
         &mut self,
         processes: &mut [ProcessScan],
@@ -124,7 +125,7 @@ impl SharedMemory {
         Ok(started.elapsed())
     }
 
-    /// Records the checksums of shared pages that were sent to the target.
+    /// Records the checksums of shared memory pages that were sent to the migration's target node.
     pub(super) fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
         for (address, page) in batch.pages() {
             if let Some(known) = self.sum_at(pid, address) {
@@ -133,7 +134,7 @@ impl SharedMemory {
         }
     }
 
-    /// Records that `pages` are zero (absent) on the target.
+    /// Records that `pages` are zero (absent) on the migration's target node.
     pub(super) fn record_zero(&mut self, pid: i32, pages: &Ranges) {
         for address in pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             if let Some(sum) = self.sum_at(pid, address) {
@@ -152,7 +153,7 @@ impl SharedMemory {
 }
 
 impl Segment {
-    /// Opens the segment through `/proc/PID/map_files`, and returns it with its size in pages.
+    /// Opens the shared memory segment through `/proc/PID/map_files`, and returns it with its size in pages.
     fn open(&self) -> io::Result<(File, usize)> {
         let Span { start, end } = self.span;
         let file = File::open(format!("/proc/{}/map_files/{start:x}-{end:x}", self.pid))?;
@@ -160,13 +161,14 @@ impl Segment {
         Ok((file, pages))
     }
 
-    /// Whether the process maps the whole segment, without guard pages.
+    /// Whether the process maps the whole shared memory segment, without guard pages.
     fn is_transferable(&self) -> io::Result<bool> {
         let (_, pages) = self.open()?;
         Ok(pages <= bytes_to_pages(self.span.bytes()) && !has_guard_pages(self.pid, self.span)?)
     }
 
-    /// Compares the segment with the target's checksums, and adds its present and dirty pages to `found`.
+    /// Compares the shared memory segment with the checksums of what the target node has, and adds its
+    /// present and dirty pages to `found`.
     fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
         let (file, pages) = self.open()?;
         // The file may have grown beyond the mapping since the segment was found.
@@ -184,7 +186,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Adds those of `pages` whose checksum differs from the target's to `written`.
+    /// Adds to `written` those of `pages` whose checksum differs from that of the copy on the migration's
+    /// target node.
     fn compare(&self, file: &File, pages: Range<usize>, written: &mut Ranges) -> io::Result<()> {
         let mut buffer = vec![0; CHUNK_PAGES * PAGE];
         for first in pages.clone().step_by(CHUNK_PAGES) {
@@ -211,7 +214,8 @@ pub(super) fn page_checksum(page: &[u8]) -> u64 {
     XxHash3_64::oneshot(page)
 }
 
-/// Returns the checksum of a zero page, which also represents a page that the target doesn't have.
+/// Returns the checksum of a zero page, which also represents a page that the migration's target node doesn't
+/// have.
 pub(super) fn zero_page_checksum() -> u64 {
     static CHECKSUM: OnceLock<u64> = OnceLock::new();
     *CHECKSUM.get_or_init(|| page_checksum(&[0; PAGE]))

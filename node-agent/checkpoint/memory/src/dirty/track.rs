@@ -13,7 +13,7 @@ use checkpoint_process::freezer::Freezer;
 use checkpoint_process::ranges::Ranges;
 
 impl DirtyPageTracker {
-    /// Tracks the processes in the cgroup of `freezer`.
+    /// Creates a dirty-page tracker for the processes in the cgroup of `freezer`.
     #[must_use]
     pub fn new(engine: TrackingEngine, freezer: Freezer) -> Self {
         Self {
@@ -26,7 +26,7 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Also tracks copy-on-write pages in private file mappings.
+    /// Makes the dirty-page tracker also cover copy-on-write pages in private file mappings.
     #[must_use]
     pub fn with_files(self) -> Self {
         Self { with_files: true, ..self }
@@ -51,9 +51,9 @@ impl DirtyPageTracker {
         Ok(scan)
     }
 
-    /// Runs the fast first phase of a scan, which collects the kernel's dirty bits. Call [`DirtyPageTracker::compare`]
-    /// next, or the following scan reports the same pages again. If the container was frozen, it must stay
-    /// frozen until then, but CRIU may dump it meanwhile.
+    /// Runs the fast first phase of a dirty-page scan, which collects the kernel's dirty bits. Call
+    /// [`DirtyPageTracker::compare`] next, or the following scan reports the same pages again. If the
+    /// container was frozen, it must stay frozen until then, but CRIU may dump it meanwhile.
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
@@ -88,8 +88,8 @@ impl DirtyPageTracker {
         Ok(scan)
     }
 
-    /// Runs the slow second phase of a scan, which reads and checksums all pages whose writes the kernel
-    /// doesn't track, and adds the changed ones to `scan`.
+    /// Runs the slow second phase of a dirty-page scan, which reads and checksums all pages whose writes the
+    /// kernel doesn't track, and adds the changed ones to `scan`.
     ///
     /// # Errors
     /// Fails if the shared memory of a frozen container can't be read.
@@ -115,8 +115,8 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Records that pages of process `pid` were sent to the target, so that later scans can compare checksums
-    /// against them.
+    /// Records that pages of process `pid` were sent to the migration's target node, so that later dirty-page
+    /// scans can compare checksums against them.
     pub fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
         self.shared.record_sent(pid, batch);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
@@ -124,7 +124,7 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Records that `pages` of process `pid` are zero, and therefore absent on the target.
+    /// Records that `pages` of process `pid` are zero, and therefore absent on the migration's target node.
     pub fn record_zero(&mut self, pid: i32, pages: &Ranges) {
         self.shared.record_zero(pid, pages);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
@@ -132,8 +132,9 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Waits for in-flight direct I/O reads after the first scan. Otherwise all memory, which initially
-    /// counts as dirty, would be sent a second time.
+    /// Waits for in-flight direct I/O reads after the first dirty-page scan. Without the wait, the next scan
+    /// would have to recheck every page that the first found dirty, so all memory would be sent a second
+    /// time.
     fn wait_for_direct_reads(&mut self) {
         let mut recent = self.tracked.values_mut().map(|tracked| &mut tracked.recent);
         if recent.any(|recent| !recent.is_empty()) {

@@ -22,11 +22,12 @@ const PROTECT_ATTEMPTS: u32 = 8;
 #[derive(Debug)]
 pub(super) struct TrackedProcess {
     pub(super) identity: ProcessIdentity,
-    /// Whether a completed scan has already reported this process.
+    /// Whether a completed dirty-page scan has already reported this process.
     pub(super) is_reported: bool,
     /// The userfaultfd created in the process for write protection. Closing it unregisters all mappings.
     protection: Option<OwnedFd>,
-    /// Mappings that can't be registered with a userfaultfd, here or on the target.
+    /// Memory mappings that can't be registered with a userfaultfd, on this node or on the migration's
+    /// target.
     unregistrable: Ranges,
     /// The PFNs of the process's pages at the last soft-dirty scan.
     frames: PageFrames,
@@ -38,7 +39,8 @@ pub(super) struct TrackedProcess {
     pub(super) unmarked: Ranges,
     /// The private file mappings, if they are tracked.
     pub(super) files: Ranges,
-    /// Checksums of the target's copies of pages whose writes the kernel doesn't track.
+    /// Checksums, as last sent to the migration's target node, of pages whose writes the kernel doesn't
+    /// track.
     pub(super) sums: PageChecksums,
 }
 
@@ -67,14 +69,15 @@ impl TrackedProcess {
         Ok(())
     }
 
-    /// Records the checksums of sent pages that later scans may need to compare.
+    /// Records the checksums of pages sent to the target node, if later dirty-page scans may need them to
+    /// detect changes.
     pub(super) fn record_sent(&mut self, batch: PageBatch<'_>) {
         // A batch may start in anonymous memory and continue into a file mapping.
         let (all, files) = (!self.recent.is_empty(), &self.files);
         self.sums.record_sent(batch.pages().filter(|(address, _)| all || files.contains(*address)));
     }
 
-    /// Records that `pages` are zero (absent) on the target.
+    /// Records that `pages` are zero (absent) on the migration's target node.
     pub(super) fn record_zero(&mut self, pages: &Ranges) {
         if !self.recent.is_empty() {
             self.sums.record_zero(pages);
@@ -157,7 +160,8 @@ impl TrackedProcess {
         true
     }
 
-    /// Scans one mapping. Returns false if the mapping must be left to CRIU.
+    /// Scans one memory mapping for dirty pages. Returns false if Dray can't transfer the mapping itself, so
+    /// CRIU must dump it.
     fn scan_mapping(
         &mut self,
         span: Span,

@@ -16,8 +16,8 @@ pub(super) fn is_dump_scan(scan: &PagemapScan) -> bool {
     scan.flags == 0 && scan.max_pages == 0 && scan.category_anyof_mask == asked && scan.vec_len > 0
 }
 
-/// Scans `span`, skipping the excluded ranges. Returns at most `room` regions and the address at which the
-/// scan stopped.
+/// Runs a pagemap scan of `span`, skipping the ranges that are excluded from CRIU's dump. Returns at most
+/// `capacity` page regions and the address at which the scan stopped.
 pub(super) fn scan_excluding(
     span: Span,
     capacity: usize,

@@ -7,26 +7,28 @@ use super::gate::Gate;
 use checkpoint_process::inject::{InjectError, InjectionSession, RESTORED_STOP_TIMEOUT};
 use checkpoint_process::sys::pagemap::PAGEMAP_SCAN;
 
-/// `AUDIT_ARCH_X86_64`.
+/// `AUDIT_ARCH_X86_64`: the architecture that a seccomp filter sees for x86-64 syscalls.
 const ARCHITECTURE: u32 = 0xc000_003e;
 
 /// Field offsets in `struct seccomp_data`.
 mod data {
     pub(super) const NUMBER: u32 = 0;
     pub(super) const ARCHITECTURE: u32 = 4;
-    /// Lower 32 bits of the second argument, which hold the whole request number of an ioctl.
+    /// Offset in `seccomp_data` of the lower 32 bits of the syscall's second argument, which hold the whole
+    /// request number of an ioctl.
     pub(super) const REQUEST: u32 = 24;
-    /// Lower 32 bits of the third argument, which hold the whole `flags` of openat or `whence` of lseek.
+    /// Offset in `seccomp_data` of the lower 32 bits of the syscall's third argument, which hold the whole
+    /// `flags` of openat or `whence` of lseek.
     pub(super) const THIRD: u32 = 32;
 }
 
-/// The classic BPF instructions that the filter needs: `BPF_LD|BPF_W|BPF_ABS`, `BPF_JMP|BPF_JEQ|BPF_K`,
-/// `BPF_RET|BPF_K`.
+/// The classic BPF instructions that the seccomp filter needs: `BPF_LD|BPF_W|BPF_ABS`,
+/// `BPF_JMP|BPF_JEQ|BPF_K`, `BPF_RET|BPF_K`.
 #[derive(Debug, Clone, Copy)]
 enum Instruction {
     Load(u32),
-    /// Continues if the loaded value equals the first field. Otherwise skips the number of instructions in
-    /// the second.
+    /// A conditional BPF jump: continues if the loaded value equals the first field. Otherwise skips the
+    /// number of instructions in the second.
     SkipUnlessEqual(u32, u8),
     Return(u32),
 }
@@ -44,8 +46,8 @@ mod intercepted {
     pub(super) const SEEK: u32 = libc::SYS_lseek as u32;
 }
 
-/// Seccomp program that notifies the supervisor of CRIU's page queries and read-only opens, and allows all
-/// other syscalls.
+/// Seccomp program that forwards CRIU's pagemap queries and read-only opens to Dray's supervisor thread, and
+/// allows all other syscalls.
 const PROGRAM: [Instruction; 18] = [
     Instruction::Load(data::ARCHITECTURE),
     Instruction::SkipUnlessEqual(ARCHITECTURE, 15),
@@ -85,15 +87,15 @@ impl Instruction {
 /// Name of the `/proc/PID` file from which CRIU reads a process's mappings.
 pub(super) const SMAPS_NAME: &[u8] = b"smaps\0";
 
-/// Waits until CRIU blocks at the gate, injects the seccomp filter there, and returns the filter's listener.
+/// Waits until CRIU blocks on opening `gate` (a marker file watched with fanotify), injects the seccomp
+/// filter into CRIU, and returns the filter's notification descriptor.
 pub(super) fn install_at(
     gate: Gate,
     mut session: InjectionSession,
     criu: BorrowedFd<'_>,
 ) -> Result<OwnedFd, InjectError> {
     let pid = session.pid();
-    let failed =
-        |cause: io::Error| InjectError::Trace { pid, operation: "pause CRIU at the fanotify gate", cause };
+    let failed = |cause: io::Error| InjectError::Trace { pid, operation: "pause CRIU with fanotify", cause };
     let waiting = gate.wait(criu).map_err(failed)?.ok_or(InjectError::Exited { pid })?;
     session.stop(RESTORED_STOP_TIMEOUT, || gate.allow(&waiting).map_err(failed))?;
     session.prepare()?;

@@ -17,14 +17,16 @@ use rustix::event::{PollFd, PollFlags, poll};
 /// File name under which CRIU looks for the images of a parent dump.
 const PARENT_DUMP_NAME: &str = "parent";
 
-/// A marker file that blocks CRIU's open until it is explicitly allowed. The file is removed on drop.
+/// A marker file that pauses a dump: fanotify blocks CRIU's attempt to open it until explicitly allowed. The
+/// file is removed on drop.
 pub(super) struct Gate {
     events: Fanotify,
     path: PathBuf,
 }
 
 impl Gate {
-    /// Creates the gate file in CRIU's image directory.
+    /// Creates the marker file in CRIU's image directory, and sets up fanotify to pause CRIU when it opens
+    /// the file.
     pub(super) fn create(images: &Path) -> io::Result<Self> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK;
         let events = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
@@ -34,7 +36,8 @@ impl Gate {
         Ok(gate)
     }
 
-    /// Waits until CRIU tries to open the gate file. Returns `None` if CRIU exits first.
+    /// Waits until CRIU tries to open the marker file, where fanotify pauses it. Returns `None` if CRIU exits
+    /// first.
     pub(super) fn wait(&self, criu: BorrowedFd<'_>) -> io::Result<Option<FanotifyEvent>> {
         loop {
             let mut either =
@@ -48,7 +51,7 @@ impl Gate {
         }
     }
 
-    /// Allows CRIU's pending open of the gate file.
+    /// Resumes CRIU by allowing its open of the marker file, which fanotify has blocked.
     pub(super) fn allow(&self, event: &FanotifyEvent) -> io::Result<()> {
         let waiting = event.fd().ok_or(io::ErrorKind::NotFound)?;
         Ok(self.events.write_response(FanotifyResponse::new(waiting.as_fd(), Response::FAN_ALLOW))?)

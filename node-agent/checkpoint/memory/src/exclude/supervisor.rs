@@ -61,11 +61,11 @@ struct Supervisor {
     criu: SupervisedCriu,
     listener: OwnedFd,
     excluded: ExcludedMemory,
-    /// Inodes of the excluded shared memory segments.
+    /// Inodes of the shared memory segments that are excluded from CRIU's dump.
     segments: BTreeSet<u64>,
 }
 
-/// Returns the inodes of the shared memory segments that are excluded in any process.
+/// Returns the inodes of the shared memory segments that are excluded from CRIU's dump of any process.
 fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
     let of = |(pid, ranges): (&i32, &Ranges)| {
         // If a process's mappings cannot be read, CRIU dumps its shared memory too.
@@ -128,8 +128,8 @@ impl Supervisor {
         }
     }
 
-    /// Handles CRIU opening the `smaps` of a process with excluded memory: substitutes a file without the
-    /// statistics that make the kernel walk every page.
+    /// Handles CRIU opening the `smaps` of a process whose memory is excluded from the dump: substitutes a
+    /// file without the statistics that make the kernel walk every page.
     fn handle_open(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
         let [dir, path, ..] = call.arguments;
         let mut name = [0; filter::SMAPS_NAME.len()];
@@ -147,15 +147,16 @@ impl Supervisor {
         notify::reply_with_fd(self.listener.as_fd(), call, file.as_fd()).map(|()| SyscallReply::AlreadySent)
     }
 
-    /// Handles `SEEK_DATA` by reporting that excluded shared memory has no data. For System V shared memory,
-    /// the caller is a child of CRIU.
+    /// Handles CRIU's intercepted `SEEK_DATA` by reporting no data in shared memory that is excluded from the
+    /// dump. For System V shared memory, the caller is a child of CRIU.
     fn handle_seek(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
         let subject = fs::metadata(format!("/proc/{}/fd/{}", call.pid, call.arguments[0]))?;
         let is_excluded = self.segments.contains(&subject.ino()) && maps::is_shared_memory(subject.dev());
         Ok(if is_excluded { SyscallReply::Returns(-i64::from(libc::ENXIO)) } else { SyscallReply::Continue })
     }
 
-    /// Returns the pagemap that a syscall targets and the excluded ranges of that pagemap's process.
+    /// Returns the `/proc/PID/pagemap` file that CRIU's intercepted syscall queries, and the ranges of that
+    /// process that are excluded from the dump.
     fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<(OwnedFd, &Ranges)>> {
         // CRIU's forked helpers inherit the filter but have their own descriptor tables.
         if call.pid != self.criu.pid {

@@ -1,8 +1,9 @@
-//! Tracks the pages that the page store lacks during a post-copy migration, because they are still on the
-//! source. Does no I/O.
+//! Tracks the memory pages that the target node's page store lacks during a post-copy migration, because they
+//! are still on the source node. Does no I/O.
 //!
-//! Every absent page already has a slot in the store. This module identifies a page by that slot and by its
-//! address on the source; [`super::space`] handles any later `mremap` or `fork`.
+//! Every absent page already has a slot (a reserved file offset) in the page store. This module identifies a
+//! page by that slot and by its address on the source node; [`super::space`] handles any later `mremap` or
+//! `fork`.
 //!
 //! ```text
 //! absent ─► requested (prefetch or page fault) ─► arrived: no longer tracked
@@ -16,35 +17,38 @@ use checkpoint_process::ranges::{Ranges, Span};
 
 use super::supply::PageRequest;
 
-/// Maximum bytes of outstanding prefetch requests. This bounds the data that a faulting thread's page can
-/// queue behind.
+/// Maximum bytes of memory pages being prefetched from the source node at a time. This bounds the data that a
+/// faulting thread's page can queue behind.
 const PREFETCH_BYTES_MAX: u64 = 512 << 10;
 
-/// Maximum size of one prefetch request.
+/// Maximum bytes of memory pages in one prefetch request to the migration's source node.
 const REQUEST_BYTES_MAX: u64 = 128 << 10;
 
-/// The pages of all processes that must still be fetched from the source.
+/// The memory pages of all processes that a post-copy migration must still fetch from the source node.
 #[derive(Debug, Default)]
 pub(super) struct AbsentPages {
     processes: BTreeMap<u32, ProcessIndex>,
-    /// Store slots of the pages that have been requested.
+    /// Offsets in the page store file of the pages that have been requested from the source node.
     requested: Ranges,
-    /// Store slots of the requested pages that a thread is blocked on.
+    /// Offsets in the page store file of the requested pages that a thread is blocked on.
     urgent: Ranges,
     left_bytes: u64,
 }
 
-/// The absent pages of one process, indexed both ways.
+/// The pages of one process that are still on the source node, indexed both by page store offset and by
+/// address.
 #[derive(Debug, Default)]
 struct ProcessIndex {
-    /// Indexed by store slot. Each extent's offset is the address on the source.
+    /// The missing pages, indexed by their offset in the page store file. Each extent's `offset` is the
+    /// page's address on the source node.
     by_slot: Extents,
-    /// Indexed by address on the source. Each extent's offset is the store slot.
+    /// The missing pages, indexed by their address on the source node. Each extent's `offset` is the position
+    /// in the page store file.
     by_address: Extents,
 }
 
 impl AbsentPages {
-    /// Collects the pages that the store marks as missing.
+    /// Collects the pages that the page store marks as missing, because they are still on the source node.
     pub(super) fn of(processes: &BTreeMap<u32, ProcessPages>) -> Self {
         let mut absent = Self::default();
         for (process, stored) in processes.iter().filter(|(_, stored)| !stored.missing.is_empty()) {
@@ -58,12 +62,12 @@ impl AbsentPages {
         absent
     }
 
-    /// Whether all pages have arrived.
+    /// Whether all memory pages have arrived from the migration's source node.
     pub(super) fn is_empty(&self) -> bool {
         self.left_bytes == 0
     }
 
-    /// Returns the parts of `extent` that are already in the store.
+    /// Returns the parts of `extent` whose pages have already arrived in the page store.
     pub(super) fn present(&self, extent: Extent) -> Vec<Extent> {
         if self.is_empty() {
             return vec![extent];
@@ -78,8 +82,8 @@ impl AbsentPages {
         parts.iter().map(part).collect()
     }
 
-    /// Returns the urgent requests to send for a page fault on `extent`, omitting pages that were already
-    /// requested urgently.
+    /// Returns the urgent page requests to send to the source node for a page fault on `extent`, omitting
+    /// pages that were already requested urgently.
     pub(super) fn request_urgent(&mut self, extent: Extent) -> Vec<PageRequest> {
         let slots = slots_of(extent);
         let new: Vec<(u32, Extent)> =
@@ -91,7 +95,8 @@ impl AbsentPages {
         new.into_iter().map(|(process, part)| self.to_request(process, part, true)).collect()
     }
 
-    /// Returns the next prefetch request, or `None` if enough are outstanding or nothing is left to request.
+    /// Returns the next request to prefetch pages from the source node, or `None` if enough are outstanding
+    /// or nothing is left to request.
     pub(super) fn next_prefetch(&mut self) -> Option<PageRequest> {
         if self.requested.bytes() >= PREFETCH_BYTES_MAX {
             return None;
@@ -108,13 +113,13 @@ impl AbsentPages {
         Some(self.to_request(process, part, false))
     }
 
-    /// Forgets all outstanding requests, after the connection was lost.
+    /// Forgets all outstanding page requests, after the connection to the node agent was lost.
     pub(super) fn forget_requests(&mut self) {
         (self.requested, self.urgent) = (Ranges::new(), Ranges::new());
     }
 
-    /// Records the arrival of a process's pages. Returns those that were still absent, with their store
-    /// slots.
+    /// Records the arrival of a process's pages from the source node. Returns those that were still missing,
+    /// with their offsets in the page store file.
     pub(super) fn arrived(&mut self, process: u32, pages: Span) -> Vec<Extent> {
         let Some(lists) = self.processes.get_mut(&process) else { return Vec::new() };
         let arrived = lists.by_address.remove(pages);

@@ -1,5 +1,5 @@
-//! Attaches the pager to a restored process that hasn't run yet, by registering its memory with a
-//! userfaultfd.
+//! Attaches the pager (page fault handler) to a restored process that hasn't run yet, by registering its
+//! memory with a userfaultfd.
 
 use std::fs::File;
 use std::io;
@@ -18,20 +18,22 @@ use checkpoint_process::sys::uffd::{self, Uffd};
 use super::present::Presence;
 use super::space::AddressSpace;
 
-/// Bytes per write when overwriting present pages.
+/// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored process.
 const WRITE_CHUNK_BYTES: usize = 64 << 10;
 
-/// An error while attaching the pager to a restored process. The process must not run.
+/// An error while attaching the pager (userfaultfd handler) to a restored process. The process must not run.
 #[derive(Debug, Error)]
 pub enum AttachError {
-    /// The page store holds memory for a process that wasn't restored.
-    #[error("process {process} has stored memory, but was not restored")]
+    /// Memory pages were received for a process that wasn't restored.
+    #[error("received memory pages for process {process}, but it was not restored")]
     Missing {
         /// PID in the container.
         process: u32,
     },
-    /// The page store holds memory for which the restored process has no suitable mapping.
-    #[error("process {process} has stored memory at {address:#x}, but no suitable mapping at that address")]
+    /// Memory pages were received for an address at which the restored process has no suitable mapping.
+    #[error(
+        "received memory pages for process {process} at {address:#x}, but it has no suitable mapping there"
+    )]
     NotMapped {
         /// PID in the container.
         process: u32,
@@ -58,7 +60,7 @@ pub enum AttachError {
     },
 }
 
-/// A restored process whose page faults the pager takes over.
+/// A restored process whose page faults the pager (userfaultfd handler) takes over.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RestoredProcess {
     /// PID in the container.
@@ -67,7 +69,7 @@ pub(super) struct RestoredProcess {
     pub(super) pid: i32,
 }
 
-/// The userfaultfd and registered ranges of a process that the pager has attached to.
+/// The userfaultfd of a restored process, and the address ranges that are registered with it.
 pub(super) struct Attached {
     uffd: Uffd,
     registered: Ranges,
@@ -77,10 +79,10 @@ pub(super) struct Attached {
 }
 
 impl RestoredProcess {
-    /// Registers the ranges that have stored pages with a new userfaultfd, so that a thread touching a
-    /// missing page blocks until the pager fills it. Shared memory isn't registered, because other processes
-    /// and children that map it would see zeros. Neither are file mappings, where the kernel would read
-    /// missing pages from the file.
+    /// Registers the restored process's address ranges that have pages in the page store with a new
+    /// userfaultfd, so that a thread touching a missing page blocks until the page is filled. Shared memory
+    /// isn't registered, because other processes and children that map it would see zeros. Neither are file
+    /// mappings, where the kernel would read missing pages from the file.
     pub(super) fn attach(
         &self,
         device: BorrowedFd<'_>,
@@ -104,7 +106,8 @@ impl RestoredProcess {
         Ok(Attached { uffd, registered, eager })
     }
 
-    /// Fills the pages that must be present before the process runs. They must already be in the store.
+    /// Fills the pages that must be present before the restored process runs. They must already have arrived
+    /// in the page store.
     pub(super) fn complete(
         &self,
         attached: Attached,
@@ -120,9 +123,9 @@ impl RestoredProcess {
         Ok((attached.uffd, AddressSpace::new(missing, attached.registered)))
     }
 
-    /// Registers the mappings that have stored pages. Returns the registered ranges, and the stored pages in
-    /// mappings that userfaultfd doesn't support (droppable mappings, shadow stacks), which must be filled
-    /// before the process runs.
+    /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the registered
+    /// ranges, and the stored pages in mappings that userfaultfd doesn't support (droppable mappings, shadow
+    /// stacks), which must be filled before the process runs.
     fn register(
         &self,
         uffd: &Uffd,
@@ -158,8 +161,9 @@ impl RestoredProcess {
         opened.map_err(self.step("open the memory"))
     }
 
-    /// Overwrites present pages with their stored content through `/proc/PID/mem`, regardless of page
-    /// protection: the kernel copies private pages on write, and the shared mappings are writable.
+    /// Overwrites pages that already exist in the restored process with their content from the page store.
+    /// Writes through `/proc/PID/mem` work regardless of page protection: the kernel copies private pages on
+    /// write, and the shared mappings are writable.
     fn overwrite(
         &self,
         memory: &File,
@@ -187,8 +191,8 @@ impl RestoredProcess {
     }
 }
 
-/// Creates a userfaultfd by syscall injection, because a userfaultfd is bound to the address space of its
-/// creator. The permission comes from the `/dev/userfaultfd` descriptor that the pager opened.
+/// Creates a userfaultfd by injecting syscalls into the restored process, because a userfaultfd is bound to
+/// the address space of its creator. The permission comes from `device`, an open `/dev/userfaultfd`.
 fn new_uffd(visit: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
     let device = visit.install_fd(device)?;
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK).unsigned_abs();

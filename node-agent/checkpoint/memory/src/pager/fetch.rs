@@ -1,9 +1,9 @@
-//! Fetches the pages that the page store lacks through the node agent, which may disconnect and reconnect at
-//! any time.
+//! Fetches the memory pages that are still on a post-copy migration's source node. Requests go through the
+//! local node agent, which may disconnect and reconnect at any time.
 //!
-//! The shim passes each agent connection to the pager, and the newest one replaces the previous. Fetched
-//! pages are written to their slots in the store, and filled from there like any other page. Requests are
-//! queued while the socket buffer is full.
+//! The container's shim passes each agent connection to the pager (userfaultfd handler), and the newest one
+//! replaces the previous. Fetched pages are written to their reserved offsets in the page store, and filled
+//! from there like any other page. Requests are queued while the socket buffer is full.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,12 +21,12 @@ use super::absent::AbsentPages;
 use super::serve::ServeError;
 use super::supply::{PageRequest, PageResponse, PagerConnection};
 
-/// The pager's state for fetching absent pages through the node agent.
+/// Fetches missing memory pages from a post-copy migration's source node, through the local node agent.
 pub(super) struct Fetcher<'a> {
     absent: AbsentPages,
     shim: &'a OwnedFd,
     connection: Option<PagerConnection>,
-    /// Requests waiting to be sent on the connection.
+    /// Page requests waiting to be sent to the node agent.
     outbox: VecDeque<PageRequest>,
     buffer: Vec<u8>,
 }
@@ -36,24 +36,26 @@ impl<'a> Fetcher<'a> {
         Self { absent, shim, connection: None, outbox: VecDeque::new(), buffer: Vec::new() }
     }
 
-    /// Whether any pages must still be fetched.
+    /// Whether any memory pages must still be fetched from the migration's source node.
     pub(super) fn has_absent_pages(&self) -> bool {
         !self.absent.is_empty()
     }
 
-    /// Returns the descriptors to poll: the shim's socket and the agent connection.
+    /// Returns the descriptors to poll: the socket to the container's shim and the connection to the node
+    /// agent.
     pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
         let of_line = if self.outbox.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
         let line = self.connection.as_ref().map(|line| PollFd::new(line, of_line));
         std::iter::once(PollFd::new(self.shim, PollFlags::IN)).chain(line)
     }
 
-    /// Returns the parts of `extent` that are already in the store.
+    /// Returns the parts of `extent` whose pages have already arrived in the page store.
     pub(super) fn present(&self, extent: Extent) -> Vec<Extent> {
         self.absent.present(extent)
     }
 
-    /// Requests `extent` urgently, because a thread is blocked on it.
+    /// Requests the pages of `extent` from the source node with priority, because a thread is blocked on
+    /// them.
     pub(super) fn request_urgent(&mut self, extent: Extent) {
         if self.connection.is_some() {
             self.outbox.extend(self.absent.request_urgent(extent));
@@ -61,7 +63,7 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Blocks until all of `extents` are in the store.
+    /// Blocks until all pages of `extents` have arrived from the source node and are in the page store.
     pub(super) fn fetch(&mut self, store: &UnsealedStore, extents: &[Extent]) -> Result<(), ServeError> {
         let lacks = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
         while extents.iter().any(|extent| lacks(self, extent)) {
@@ -77,8 +79,8 @@ impl<'a> Fetcher<'a> {
         Ok(())
     }
 
-    /// Processes pending messages from the shim and the agent, stores the received pages, and requests more.
-    /// Returns the received pages by their addresses on the source.
+    /// Processes pending messages from the container's shim and the node agent, writes the received pages to
+    /// the page store, and requests more. Returns the received pages by their addresses on the source node.
     pub(super) fn receive(&mut self, store: &UnsealedStore) -> Result<Vec<Span>, ServeError> {
         while let Some(number) = self.receive_connection() {
             self.disconnect();
@@ -111,8 +113,8 @@ impl<'a> Fetcher<'a> {
         Ok(received)
     }
 
-    /// Receives the descriptor number of a new agent connection from the shim. The pager takes ownership of
-    /// the descriptor.
+    /// Receives the descriptor number of a new node agent connection from the container's shim, which shares
+    /// this process's descriptor table. This process takes ownership of the descriptor.
     fn receive_connection(&self) -> Option<RawFd> {
         let mut bytes = [0; size_of::<RawFd>()];
         let (length, _) = recv(self.shim, &mut bytes, RecvFlags::DONTWAIT).ok()?;
@@ -149,8 +151,8 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Sends as many queued requests as possible without blocking, so that a slow agent doesn't delay other
-    /// page faults.
+    /// Sends as many queued page requests as possible without blocking, so that a slow node agent doesn't
+    /// delay other page faults.
     fn flush(&mut self) {
         while let (Some(line), Some(want)) = (&self.connection, self.outbox.front()) {
             match line.send_request(want) {
@@ -161,7 +163,7 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Drops the connection. All outstanding pages are requested again on the next one.
+    /// Drops the connection to the node agent. All outstanding pages are requested again on the next one.
     fn disconnect(&mut self) {
         self.connection = None;
         self.outbox.clear();

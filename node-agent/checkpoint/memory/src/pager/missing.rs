@@ -9,11 +9,12 @@ use std::rc::Rc;
 use crate::pages::{Extent, Extents};
 use checkpoint_process::ranges::Span;
 
-/// Initial number of extents per chunk. A chunk is split when it exceeds twice this size. Tests use tiny
-/// chunks to exercise the chunk boundaries.
+/// Initial number of page ranges per copy-on-write chunk of [`MissingPages`]. A chunk is split when it
+/// exceeds twice this size. Tests use tiny chunks to exercise the chunk boundaries.
 const CHUNK_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
 
-/// The missing pages of an address space, as non-empty shared chunks in ascending order.
+/// The pages of a restored address space that haven't been filled yet, in ascending order. They are held in
+/// non-empty chunks that forked processes share copy-on-write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MissingPages(Vec<Rc<Extents>>);
 
@@ -29,12 +30,12 @@ impl MissingPages {
         self.0.is_empty()
     }
 
-    /// The missing pages of `span`, in ascending order.
+    /// The pages in the address range `span` that haven't been filled yet, in ascending order.
     pub(super) fn within(&self, span: Span) -> impl Iterator<Item = Extent> + '_ {
         self.0[self.touching(span)].iter().flat_map(move |piece| piece.within(span))
     }
 
-    /// Adds an extent, which must not overlap any existing one.
+    /// Adds a range of missing pages, which must not overlap any existing one.
     pub(super) fn insert(&mut self, extent: Extent) {
         if self.0.is_empty() {
             self.0.push(Rc::default());
@@ -56,7 +57,7 @@ impl MissingPages {
         removed
     }
 
-    /// Returns the indices of the chunks that may overlap `span`.
+    /// Returns the indices of the chunks of missing pages that may overlap the address range `span`.
     fn touching(&self, span: Span) -> Range<usize> {
         let begun_before = |address| {
             self.0
@@ -65,7 +66,7 @@ impl MissingPages {
         begun_before(span.start).saturating_sub(1)..begun_before(span.end.max(span.start))
     }
 
-    /// Removes the chunk at index `at` if it is empty, or splits it if it is too large.
+    /// Removes the chunk of missing pages at index `at` if it is empty, or splits it if it is too large.
     fn rebalance(&mut self, at: usize) {
         if !(1..=2 * CHUNK_EXTENTS).contains(&self.0[at].len()) {
             let parts = Self::new(&self.0[at]).0;

@@ -1,4 +1,5 @@
-//! The pager's main loop, which handles page faults and fills all other pages in the background.
+//! The main loop of the pager (userfaultfd handler), which handles a restored container's page faults and
+//! fills all other pages in the background.
 
 mod copy;
 mod events;
@@ -21,17 +22,18 @@ use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
 use copy::{FillOutcome, OUT_OF_MEMORY_TIMEOUT, classify, fill_error};
 use events::{PRUNE_THRESHOLD_MIN, memory_budget};
 
-/// Bytes filled in the background between checks for page faults, which bounds a fault's latency.
+/// Bytes of restored memory to fill in the background between checks for page faults. This bounds a fault's
+/// latency.
 const CHUNK_BYTES: u64 = 128 << 10;
 
-/// How long the main loop waits for events.
+/// How long the page fault handling loop waits for events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PollTimeout {
     /// Don't wait, because there is more work to do.
     None,
     /// Wait briefly before retrying an operation that the kernel temporarily rejected.
     Short,
-    /// Wait for fetched pages, because there is no other work.
+    /// Wait for pages to arrive from the source node, because there is no other work.
     Long,
 }
 
@@ -46,55 +48,56 @@ impl PollTimeout {
     }
 }
 
-/// A fatal error while filling memory. The container can't continue running.
+/// A fatal error while filling a restored container's memory. The container can't continue running.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    #[error("failed to access the page store")]
+    #[error("failed to access the store of received memory pages")]
     Store(#[source] io::Error),
     #[error("failed to read page fault events")]
     ReadEvents(#[source] io::Error),
-    /// The kernel rejected a page.
-    #[error("failed to fill memory at {address:#x}")]
+    /// The kernel refused to copy a page into the restored process.
+    #[error("failed to load the restored process's memory at {address:#x}")]
     Fill {
         address: u64,
         #[source]
         cause: io::Error,
     },
-    /// The pages that remain on the source can no longer be fetched.
+    /// The memory pages that remain on the migration's source node can no longer be fetched.
     #[error("the container's memory is lost: {0}")]
     Lost(String),
     /// The container stayed out of memory for longer than [`OUT_OF_MEMORY_TIMEOUT`].
-    #[error("failed to fill pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
+    #[error("failed to load memory pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
     NoMemory,
-    /// The pager's bookkeeping exceeded its memory budget, which is needed because the pager isn't charged to
-    /// the container's memory limit.
+    /// The bookkeeping of the pager (userfaultfd handler) exceeded its memory budget. It has a budget because
+    /// it isn't charged to the container's memory limit.
     #[error(
-        "pager exceeded its memory budget: the container forked or changed its mappings too often before its memory was filled"
+        "the userfaultfd handler exceeded its memory budget: the container forked or changed its mappings too often before its memory was loaded"
     )]
     TooManyChanges,
 }
 
-/// Counters of the pager's work so far.
+/// Counts the pages that the pager (userfaultfd handler) has filled and the page faults it has handled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PagerStats {
-    /// Number of pages filled.
+    /// Number of memory pages copied into the restored processes.
     pub(super) pages: u64,
     /// Number of page faults handled.
     pub(super) faults: u64,
 }
 
-/// An address space that is being filled.
+/// The address space of a restored process, while its pages are being filled through userfaultfd.
 struct Client {
     uffd: Uffd,
     space: AddressSpace,
     /// Addresses of unhandled page faults. A set, because a thread that receives a signal repeats its fault.
     faults: BTreeSet<u64>,
-    /// Position of the background fill. As far as known, all missing pages below this address must still be
-    /// fetched.
+    /// The address that the background filling of pages has reached. As far as known, all missing pages below
+    /// it must still be fetched from the source node.
     cursor: u64,
-    /// Whether pages were fetched or remapped since the cursor was last reset.
+    /// Whether pages have arrived or been remapped since `cursor`, the position of the background fill, was
+    /// last reset.
     is_cursor_stale: bool,
-    /// Whether another process uses the same store pages because of a `fork`.
+    /// Whether another process needs the same pages from the page store because of a `fork`.
     shares_store: bool,
     /// Whether the process is blocked in `fork`, because no file descriptor is free for the child's
     /// userfaultfd.
@@ -117,21 +120,21 @@ impl Client {
     }
 }
 
-/// The state of the pager's main loop: all address spaces, and the sources of their pages.
+/// The state of the page fault handling loop: all restored address spaces, and the sources of their pages.
 pub(super) struct FaultServer<'a> {
     store: UnsealedStore,
     fetcher: Fetcher<'a>,
     clients: Vec<Client>,
     /// Pidfds of the restored processes.
     processes: Vec<OwnedFd>,
-    /// Pages that were just fetched, by their addresses on the source. Most are still mapped at those
-    /// addresses.
+    /// Pages that have just arrived from the source node, by their addresses there. Most are still mapped at
+    /// those addresses.
     fetched: Vec<Span>,
     /// Whether an operation failed temporarily and must be retried.
     needs_retry: bool,
-    /// Number of address spaces at which the pager next checks for exited processes.
+    /// Once this many address spaces are being filled, those of exited processes are looked for and dropped.
     prune_threshold: usize,
-    /// Limit on the pager's own memory usage.
+    /// Limit on the memory usage of the pager (userfaultfd handler) process itself.
     budget_bytes: u64,
     buffer: Vec<u8>,
     stats: PagerStats,
@@ -166,7 +169,7 @@ impl<'a> FaultServer<'a> {
         }
     }
 
-    /// Fills pages until none is missing or all processes have exited.
+    /// Copies pages into the restored processes until none is missing or all processes have exited.
     pub(super) fn run(&mut self) -> Result<PagerStats, ServeError> {
         let mut pause = PollTimeout::None;
         loop {
@@ -255,7 +258,8 @@ impl<'a> FaultServer<'a> {
         }
     }
 
-    /// Fills the pages that have just been fetched. Returns whether there were any.
+    /// Copies the pages that have just arrived from the source node into the restored processes. Returns
+    /// whether there were any.
     fn fill_fetched(&mut self) -> Result<bool, ServeError> {
         let fetched = std::mem::take(&mut self.fetched);
         for (at, span) in (0..self.clients.len()).flat_map(|at| fetched.iter().map(move |span| (at, *span))) {
@@ -280,7 +284,7 @@ impl<'a> FaultServer<'a> {
         Ok(false)
     }
 
-    /// Returns the next missing pages of an address space that are available in the store.
+    /// Returns the next missing pages of an address space that have already arrived in the page store.
     fn next(&mut self, at: usize) -> Option<Extent> {
         let client = &mut self.clients[at];
         if !self.fetcher.has_absent_pages() {
@@ -295,7 +299,8 @@ impl<'a> FaultServer<'a> {
         None
     }
 
-    /// Fills `extent` from the store. Returns whether that succeeded.
+    /// Copies the pages of `extent` from the page store into a restored process. Returns whether that
+    /// succeeded.
     fn fill(&mut self, at: usize, extent: Extent) -> Result<bool, ServeError> {
         let verdict = match self.copy(at, extent)? {
             FillOutcome::MappingChanged => self.copy_page_by_page(at, extent)?,

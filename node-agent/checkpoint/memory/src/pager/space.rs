@@ -17,8 +17,8 @@ use super::missing::MissingPages;
 use crate::pages::{Extent, Extents};
 use checkpoint_process::ranges::{Ranges, Span};
 
-/// Size of the aligned window that is filled around a page fault, as far as its pages are missing and
-/// contiguous in the store.
+/// Size of the aligned address window that is filled around a page fault, as far as its pages are missing and
+/// contiguous in the page store.
 pub(super) const FAULT_WINDOW_BYTES: u64 = 64 << 10;
 
 /// A change that a process makes to its address space.
@@ -36,26 +36,30 @@ pub(super) enum MappingChange {
 /// How to handle a page fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultAction {
-    /// Fill these pages from the store.
+    /// Copy these pages from the page store into the faulting process.
     Copy(Extent),
-    /// Fill the page with zeros, because it was never stored or has been discarded.
+    /// Fill the faulting page with zeros, because the migration didn't transfer it or the process has
+    /// discarded it.
     Zero,
-    /// Retry later, because an event for this address is still outstanding.
+    /// Retry the page fault later, because a userfaultfd event for this address is still outstanding.
     Later,
 }
 
-/// The missing pages and registered ranges of one address space.
+/// The pages of one restored address space that haven't been filled yet, and its ranges that are registered
+/// with the userfaultfd.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AddressSpace {
     missing: MissingPages,
     /// The ranges registered with the userfaultfd, according to the events read so far.
     registered: Ranges,
-    /// Registered ranges whose memory was moved elsewhere by `mremap`.
+    /// Address ranges that are registered with the userfaultfd, but whose memory was moved elsewhere by
+    /// `mremap`.
     vacated: Ranges,
     deferred: Vec<DeferredRemap>,
 }
 
-/// An `mremap` that is deferred because its destination still appears occupied.
+/// An `mremap` event whose handling is deferred, because the unmap event that frees its destination hasn't
+/// been read yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DeferredRemap {
     at: Span,
@@ -63,18 +67,18 @@ struct DeferredRemap {
 }
 
 impl AddressSpace {
-    /// Creates an address space with the `missing` pages to fill, and the ranges `registered` registered with the
-    /// userfaultfd.
+    /// Creates the tracking state of an address space, from the pages still to fill and the ranges registered
+    /// with the userfaultfd.
     pub(super) fn new(missing: Extents, registered: Ranges) -> Self {
         Self { missing: MissingPages::new(&missing), registered, ..Self::default() }
     }
 
-    /// Whether all pages are filled.
+    /// Whether all pages have been copied into the restored address space.
     pub(super) fn is_filled(&self) -> bool {
         self.missing.is_empty() && self.deferred.is_empty()
     }
 
-    /// Returns the number of missing bytes, excluding deferred remaps.
+    /// Returns the bytes of memory that haven't been filled yet, excluding those in deferred `mremap` events.
     pub(super) fn missing_bytes(&self) -> u64 {
         self.missing.within(Span { start: 0, end: u64::MAX }).map(|extent| extent.span.bytes()).sum()
     }
@@ -100,12 +104,12 @@ impl AddressSpace {
         Some(first.within(Span { start, end: start.saturating_add(bytes) }))
     }
 
-    /// The missing pages in `span`.
+    /// The pages in the address range `span` that haven't been copied into the restored process yet.
     pub(super) fn missing_in(&self, span: Span) -> Vec<Extent> {
         self.missing.within(span).collect()
     }
 
-    /// Records that the pages in `span` are filled, or can no longer be filled.
+    /// Records that the pages in `span` have been copied into the restored process, or no longer can be.
     pub(super) fn mark_done(&mut self, span: Span) {
         self.missing.remove(span);
     }
@@ -135,8 +139,8 @@ impl AddressSpace {
         self.apply_deferred();
     }
 
-    /// Removes and returns the missing pages in the source range of an `mremap`. If an earlier remap already
-    /// vacated that range, takes the pages of the deferred remaps into it instead.
+    /// Removes and returns the unfilled pages in the old address range of an `mremap`. If an earlier `mremap`
+    /// already vacated that range, takes the pages of the deferred `mremap` events that move into it instead.
     fn take(&mut self, from: Span) -> Vec<Extent> {
         if self.vacated.within(from).next().is_some() {
             return self.deferred.iter_mut().flat_map(|arrival| arrival.missing.remove(from)).collect();
@@ -145,7 +149,7 @@ impl AddressSpace {
         self.missing.remove(from)
     }
 
-    /// Applies the deferred remaps whose destination has become free.
+    /// Applies the deferred `mremap` events whose destination range has since been unmapped.
     fn apply_deferred(&mut self) {
         for arrival in std::mem::take(&mut self.deferred) {
             if self.registered.within(arrival.at).any(|taken| !taken.is_empty()) {

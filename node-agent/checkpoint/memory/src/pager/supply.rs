@@ -1,5 +1,5 @@
-//! The post-copy protocol between the pager and the node agent that fetches pages for it, over a
-//! `SOCK_SEQPACKET` socket.
+//! The post-copy protocol between the pager (userfaultfd handler) and the node agent that fetches memory
+//! pages for it from the source node, over a `SOCK_SEQPACKET` socket.
 //!
 //! The pager requests pages. The agent responds in any order, possibly more than once. Unanswered requests
 //! are repeated on the next connection. Integers are 64-bit little-endian.
@@ -16,16 +16,17 @@ pub const SUPPLY_BYTES_MAX: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 32;
 
-/// A request from the pager for missing pages.
+/// A request from the pager (userfaultfd handler) for memory pages that are still on the migration's source
+/// node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageRequest {
     /// Container PID of the process that owns the pages.
     pub process: u32,
-    /// The addresses of the pages on the source.
+    /// The addresses of the pages in the original process on the source node.
     pub pages: Span,
     /// Whether a thread is blocked on the pages.
     pub urgent: bool,
-    /// Total bytes that the pager still needs to fetch.
+    /// Total bytes of memory that must still be fetched from the source node.
     pub left_bytes: u64,
 }
 
@@ -36,26 +37,26 @@ pub enum PageResponse<'a> {
     Pages {
         /// Container PID of the process that owns the pages.
         process: u32,
-        /// The address of the first page on the source.
+        /// The address of the first page in the original process on the source node.
         address: u64,
         bytes: &'a [u8],
     },
-    /// Pages that are all zeros on the source.
+    /// Memory pages that are all zeros on the migration's source node.
     Zero {
         /// Container PID of the process that owns the pages.
         process: u32,
-        /// The addresses of the pages on the source.
+        /// The addresses of the pages in the original process on the source node.
         pages: Span,
     },
-    /// The missing pages can no longer be fetched.
+    /// The missing memory pages can no longer be fetched from the migration's source node.
     Lost {
         /// A human-readable explanation.
         reason: &'a str,
     },
 }
 
-/// One end of a connection between pager and agent. All calls are non-blocking, and may fail with
-/// `WouldBlock`.
+/// One end of a connection between the pager (userfaultfd handler) and the node agent that fetches pages for
+/// it. All calls are non-blocking, and may fail with `WouldBlock`.
 #[derive(Debug)]
 pub struct PagerConnection(OwnedFd);
 
@@ -78,7 +79,8 @@ impl PagerConnection {
         Self(socket)
     }
 
-    /// Agent side: receives the pager's next request. Returns `None` if the pager has closed the connection.
+    /// Called by the node agent: receives the next page request from the pager (userfaultfd handler). Returns
+    /// `None` if the pager has closed the connection.
     ///
     /// # Errors
     /// Fails if the message is malformed, or with `WouldBlock` if no request is pending.
@@ -97,7 +99,7 @@ impl PagerConnection {
         }))
     }
 
-    /// Agent side: sends a response to the pager.
+    /// Called by the node agent: answers a page request from the pager (userfaultfd handler).
     ///
     /// # Errors
     /// Fails if the pager has closed the connection, or with `WouldBlock` if the socket buffer is full.
@@ -116,14 +118,14 @@ impl PagerConnection {
         }
     }
 
-    /// Pager side: sends a request to the agent.
+    /// Called by the pager (userfaultfd handler): sends a page request to the node agent.
     pub(super) fn send_request(&self, want: &PageRequest) -> io::Result<()> {
         let rest = want.left_bytes << 1 | u64::from(want.urgent);
         self.send([want.process.into(), want.pages.start, want.pages.end, rest], &[])
     }
 
-    /// Pager side: receives the agent's next response into `buffer`. Returns `None` if the agent has closed
-    /// the connection.
+    /// Called by the pager (userfaultfd handler): receives the node agent's next response to a page request
+    /// into `buffer`. Returns `None` if the agent has closed the connection.
     pub(super) fn recv_response<'a>(&self, buffer: &'a mut Vec<u8>) -> io::Result<Option<PageResponse<'a>>> {
         buffer.resize(HEADER_BYTES + SUPPLY_BYTES_MAX, 0);
         let length = self.receive(buffer)?;

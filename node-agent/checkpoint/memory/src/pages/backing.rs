@@ -1,4 +1,5 @@
-//! Backing storage for the page store: a memfd up to a size limit, and an unlinked spill file beyond it.
+//! Backing storage for the memory pages that a migration's target receives: a memfd up to a size limit, and
+//! an unlinked spill file beyond it.
 
 use std::fs::{File, OpenOptions, remove_file};
 use std::io;
@@ -9,16 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
 
-/// The memfd and the spill file, addressed as one contiguous byte range.
+/// The page store's memfd and the disk file that it overflows (spills) into, addressed as one contiguous byte
+/// range.
 #[derive(Debug)]
 pub(super) struct Backing {
     memory: File,
-    /// Capacity of the memfd. Higher offsets are in the spill file.
+    /// Capacity of the memfd. Pages at higher offsets spill into a file on disk.
     memory_bytes: u64,
     spill: Option<File>,
 }
 
-/// A byte range within either the memfd or the spill file.
+/// A byte range within either the page store's memfd or its overflow (spill) file.
 struct Part<'a> {
     file: &'a File,
     at: u64,
@@ -26,18 +28,18 @@ struct Part<'a> {
 }
 
 impl Backing {
-    /// Creates empty backing storage that keeps up to `memory_bytes` in memory.
+    /// Creates empty storage for received memory pages, which keeps up to `memory_bytes` in memory.
     pub(super) fn new(memory_bytes: u64) -> io::Result<Self> {
         let memory = memfd_create("dray-pages", MemfdFlags::CLOEXEC)?;
         Ok(Self { memory: memory.into(), memory_bytes, spill: None })
     }
 
-    /// Wraps backing files received from another process.
+    /// Wraps the page store's backing files, received from another process.
     pub(super) fn from_files(memory: OwnedFd, memory_bytes: u64, spill: Option<OwnedFd>) -> Self {
         Self { memory: memory.into(), memory_bytes, spill: spill.map(File::from) }
     }
 
-    /// Creates the spill file if offsets up to `end` don't fit in memory.
+    /// Creates the page store's overflow (spill) file if offsets up to `end` don't fit in memory.
     pub(super) fn ensure_capacity(&mut self, end: u64, spill_dir: &Path) -> io::Result<()> {
         if end > self.memory_bytes && self.spill.is_none() {
             self.spill = Some(unnamed_file(spill_dir)?);
@@ -77,7 +79,7 @@ impl Backing {
         Ok(())
     }
 
-    /// Truncates the storage to `end` bytes.
+    /// Truncates the page store's backing files to `end` bytes in total.
     pub(super) fn truncate(&self, end: u64) -> io::Result<()> {
         ftruncate(&self.memory, end.min(self.memory_bytes))?;
         match &self.spill {
@@ -86,7 +88,7 @@ impl Backing {
         }
     }
 
-    /// Returns the memfd, its capacity in bytes, and the spill file if there is one.
+    /// Returns the page store's memfd, its capacity in bytes, and the overflow (spill) file if there is one.
     pub(super) fn into_files(self) -> (OwnedFd, u64, Option<OwnedFd>) {
         (self.memory.into(), self.memory_bytes, self.spill.map(OwnedFd::from))
     }

@@ -9,15 +9,16 @@ use checkpoint_process::ranges::{PAGE_BYTES, Span};
 pub struct Extent {
     /// The address range in the process.
     pub span: Span,
-    /// The byte offset of the first page in the store.
+    /// The byte offset of the first page in the page store.
     pub offset: u64,
 }
 
-/// The stored pages of one address space, as sorted, non-overlapping extents.
+/// The pages of one address space that are in the page store, as sorted, non-overlapping ranges with their
+/// offsets in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extents(BTreeMap<u64, Tail>);
 
-/// An extent without its start address, which is the map key.
+/// The end address and page store offset of a range of pages. Its start address is the map key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Tail {
     end: u64,
@@ -25,7 +26,8 @@ struct Tail {
 }
 
 impl Extent {
-    /// Returns the part of this extent that lies within `span`, which may be empty.
+    /// Returns the part of this page range that lies within the address range `span`. The result may be
+    /// empty.
     #[must_use]
     pub fn within(self, span: Span) -> Self {
         let part = self.span.intersect(span);
@@ -44,7 +46,7 @@ impl Extents {
         self.0.is_empty()
     }
 
-    /// The number of extents.
+    /// The number of contiguous page ranges.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -56,17 +58,17 @@ impl Extents {
         self.iter().map(|extent| extent.span.bytes() / PAGE_BYTES).sum()
     }
 
-    /// Iterates over the extents in ascending address order.
+    /// Iterates over the page ranges in ascending address order.
     pub fn iter(&self) -> impl Iterator<Item = Extent> + '_ {
         self.0.iter().map(Extent::of)
     }
 
-    /// The stored pages of `span`, in ascending order.
+    /// The pages in the address range `span` that are in the page store, in ascending order.
     pub fn within(&self, span: Span) -> impl Iterator<Item = Extent> + '_ {
         self.touching(span).map(move |extent| extent.within(span)).filter(|part| !part.span.is_empty())
     }
 
-    /// Adds an extent, merging it with contiguous neighbors. It must not overlap any existing extent.
+    /// Adds a range of pages, merging it with contiguous neighbors. It must not overlap any existing range.
     pub fn insert(&mut self, extent: Extent) {
         let Extent { mut span, mut offset } = extent;
         if span.is_empty() {
@@ -88,7 +90,7 @@ impl Extents {
         self.0.insert(span.start, Tail { end: span.end, offset });
     }
 
-    /// Removes the pages in `span`, and returns the removed extents.
+    /// Removes the pages in the address range `span`, and returns them with their page store offsets.
     pub fn remove(&mut self, span: Span) -> Vec<Extent> {
         let touched: Vec<Extent> = self.touching(span).collect();
         for extent in &touched {

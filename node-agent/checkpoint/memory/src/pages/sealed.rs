@@ -1,4 +1,5 @@
-//! A finalized page store, passed to another process as two or three file descriptors.
+//! A finalized page store (the memory pages received in a migration), passed to another process as two or
+//! three file descriptors.
 //!
 //! The first descriptor is the index. It holds the in-memory capacity and, for each process, its container
 //! PID, its excluded and missing ranges, and its extents. Integers are 64-bit little-endian. Only the same
@@ -18,10 +19,11 @@ use super::backing::Backing;
 use super::extents::{Extent, Extents};
 use super::{ADDRESS_END, StoredProcess};
 
-/// Magic number at the start of the index.
+/// Magic number at the start of the page store's index.
 const MAGIC: u64 = u64::from_le_bytes(*b"draypgs2");
 
-/// A finalized page store, as file descriptors that can be passed to the pager.
+/// The finalized store of a migration's received memory pages, as file descriptors that can be passed to the
+/// pager (userfaultfd handler).
 #[derive(Debug)]
 pub struct SealedStore {
     index: OwnedFd,
@@ -29,7 +31,8 @@ pub struct SealedStore {
     spill: Option<OwnedFd>,
 }
 
-/// A page store opened by the pager, which reads pages from it and frees them once they are filled.
+/// The store of received memory pages as opened by the pager (userfaultfd handler), which frees each page
+/// once it is copied into its process.
 #[derive(Debug)]
 pub struct UnsealedStore {
     /// Keyed by container PID.
@@ -37,25 +40,25 @@ pub struct UnsealedStore {
     backing: Backing,
 }
 
-/// The stored memory of one process.
+/// The memory pages of one process in the page store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProcessPages {
     /// The ranges excluded from the CRIU dump. Pages in them that aren't stored are zero.
     pub excluded: Ranges,
-    /// The pages that have slots in the store.
+    /// The pages that have space in the page store, with their offsets.
     pub pages: Extents,
-    /// The pages whose content must still be fetched from the source.
+    /// The pages whose content must still be fetched from the migration's source node.
     pub missing: Ranges,
 }
 
 /// An error while opening a [`SealedStore`].
 #[derive(Debug, Error)]
 pub enum UnsealError {
-    #[error("invalid page store: expected 2 or 3 file descriptors, got {0}")]
+    #[error("invalid store of received memory pages: expected 2 or 3 file descriptors, got {0}")]
     Descriptors(usize),
-    #[error("failed to read the page store index")]
+    #[error("failed to read the index of the received memory pages")]
     Read(#[source] io::Error),
-    #[error("corrupt page store index: {0}")]
+    #[error("corrupt index of the received memory pages: {0}")]
     Corrupt(&'static str),
 }
 
@@ -75,7 +78,7 @@ impl SealedStore {
         [Some(self.index), Some(self.memory), self.spill].into_iter().flatten().collect()
     }
 
-    /// Reconstructs a sealed store from received descriptors.
+    /// Reconstructs a finalized page store from file descriptors received from another process.
     ///
     /// # Errors
     /// Fails unless there are two or three descriptors.
@@ -88,7 +91,7 @@ impl SealedStore {
         }
     }
 
-    /// Opens the store by reading and validating its index.
+    /// Opens the page store by reading and validating its index.
     pub fn unseal(self) -> Result<UnsealedStore, UnsealError> {
         let mut index = File::from(self.index);
         let mut bytes = Vec::new();
@@ -99,18 +102,18 @@ impl SealedStore {
 }
 
 impl UnsealedStore {
-    /// Fills `bytes` from the store at `offset`.
+    /// Fills `bytes` from the page store at `offset`.
     pub fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         self.backing.read(offset, bytes)
     }
 
-    /// Writes the content of fetched pages to their slots at `offset`.
+    /// Writes pages fetched from the source node to their reserved space at `offset` in the page store.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.backing.write(offset, bytes)
     }
 
-    /// Frees the memory or disk space of a range, which then reads as zeros. The file system must support
-    /// hole punching.
+    /// Frees the memory or disk space of a byte range of the page store, which then reads as zeros. The file
+    /// system must support hole punching.
     pub fn discard(&self, offset: u64, bytes: usize) -> io::Result<()> {
         self.backing.punch(offset, bytes)
     }

@@ -1,4 +1,4 @@
-//! Allocates space for pages in the page store.
+//! Allocates space in the page store's files for the memory pages that a migration's target receives.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,15 @@ pub(super) struct Slot {
 #[derive(Debug, Default)]
 pub(super) struct SlotAllocator {
     end: u64,
-    /// Free ranges, as offset to length. They are never adjacent to each other or to `end`.
+    /// The page store's free byte ranges, as offset to length. They are never adjacent to each other or to
+    /// `end`.
     free: BTreeMap<u64, u64>,
 }
 
 impl SlotAllocator {
-    /// Allocates `bytes` (whole pages) in as many slots as necessary. Reuses the lowest free offsets first,
-    /// because those are in memory rather than on disk, and grows the store last.
+    /// Allocates `bytes` (whole pages) of the page store, in as many contiguous ranges as necessary. Reuses
+    /// the lowest free offsets first, because those are in memory rather than on disk, and grows the store
+    /// last.
     pub(super) fn allocate(&mut self, bytes: u64) -> Vec<Slot> {
         debug_assert!(bytes.is_multiple_of(PAGE_BYTES), "allocations must be whole pages");
         let mut taken = Vec::new();
@@ -42,7 +44,7 @@ impl SlotAllocator {
         taken
     }
 
-    /// Frees a slot, merging it with adjacent free ranges.
+    /// Frees a byte range of the page store, merging it with adjacent free ranges.
     pub(super) fn release(&mut self, slot: Slot) {
         let Slot { mut offset, mut bytes } = slot;
         if let Some((before, length)) =
@@ -62,7 +64,7 @@ impl SlotAllocator {
         }
     }
 
-    /// Returns the end offset of the highest allocated slot.
+    /// Returns the end offset of the highest allocated byte range in the page store.
     pub(super) fn end(&self) -> u64 {
         self.end
     }

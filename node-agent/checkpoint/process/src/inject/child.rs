@@ -31,12 +31,12 @@ use super::tracee::{InjectionSession, trace_error};
 use super::{InjectError, run_session};
 use crate::sys::fork::fork_with;
 
-/// Timeout for the injecting child's reply. It expires only if the tracee was frozen during the session or
-/// its other threads interfere.
+/// Timeout for the reply of the forked child that injects syscalls. It expires only if the tracee was frozen
+/// during the injection or its other threads interfere.
 const CHILD_REPLY_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-/// Runs a [syscall injection session](super::visit) in a forked child and returns the descriptor that it
-/// produces. The tracee's state is restored even if the caller is killed. `errand` must not allocate.
+/// Runs a [syscall injection session](super::inject_syscalls) in a forked child and returns the descriptor
+/// that it produces. The tracee's state is restored even if the caller is killed. `work` must not allocate.
 ///
 /// # Errors
 /// Fails if the session fails or times out. After a timeout, the child keeps running until it has restored
@@ -66,7 +66,7 @@ pub fn inject_from_child(
     reply.map_err(|cause| from_errno(pid, cause))
 }
 
-/// Sends the resulting descriptor, or an errno, to the parent.
+/// Sends the result of a syscall injection, a file descriptor or an errno, to the parent process.
 fn send_reply(socket: &OwnedFd, done: &Result<OwnedFd, InjectError>) {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -94,7 +94,7 @@ fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
     })
 }
 
-/// Encodes an injection error as an errno for the reply to the parent.
+/// Encodes a syscall injection error as an errno for the reply to the parent process.
 fn to_errno(error: &InjectError) -> i32 {
     match error {
         InjectError::Busy { .. } => libc::EBUSY,
@@ -108,8 +108,8 @@ fn to_errno(error: &InjectError) -> i32 {
     }
 }
 
-/// Decodes the errno in the child's reply. Only the errors that callers distinguish map back to their own
-/// variant.
+/// Converts the errno from the forked child that injected syscalls back into an error. Only the errors that
+/// callers distinguish map back to their own variant.
 fn from_errno(pid: i32, cause: io::Error) -> InjectError {
     match cause.raw_os_error() {
         Some(libc::EBUSY) => InjectError::Busy { pid },

@@ -8,7 +8,8 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 
 use super::{InjectError, InjectionSession};
 
-/// Offsets of the data structures in the tracee's scratch page. Sizes follow the x86-64 ABI.
+/// Offsets of the structures for passing a file descriptor, within a temporary page mapped in the traced
+/// process. Sizes follow the x86-64 ABI.
 mod layout {
     pub(super) const SOCKETS: u64 = 0;
     pub(super) const MESSAGE: u64 = 64;
@@ -17,7 +18,7 @@ mod layout {
     pub(super) const CONTROL: u64 = 256;
     /// Length of the control message: a 16-byte header and one descriptor, padded to a multiple of 8 bytes.
     pub(super) const CONTROL_BYTES: u64 = 24;
-    /// Offset of the descriptor, which follows the control message header.
+    /// Offset of the passed file descriptor, which follows the `SCM_RIGHTS` control message header.
     pub(super) const DESCRIPTOR: u64 = CONTROL + 16;
 }
 

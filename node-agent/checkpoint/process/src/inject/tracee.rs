@@ -57,8 +57,8 @@ impl InjectionSession {
         Ok(Self { pid, process, memory, instruction, state: SessionState::Detached })
     }
 
-    /// Attaches to the process and stops it without modifying it. `free` runs after the interrupt, to release
-    /// a process that is blocked in a way that keeps it from stopping.
+    /// Attaches to the process with ptrace and stops it without modifying it. `release` runs after the
+    /// interrupt, to unblock a process that is waiting in a way that keeps it from stopping.
     pub fn stop(
         &mut self,
         timeout: Duration,

@@ -61,8 +61,9 @@ impl Tracee<'_> {
         Err(InjectError::Busy { pid: self.pid })
     }
 
-    /// Sleeps for one poll interval. Fails if the thread or its process has exited: an exited main thread
-    /// stays a zombie while other threads live, and waiting for it would not fail.
+    /// Sleeps for one poll interval. Fails if the traced thread or its process has exited. That needs an
+    /// explicit check: an exited main thread stays a zombie while other threads live, so waiting for it would
+    /// not fail.
     fn pause(&self) -> Result<(), InjectError> {
         if !is_alive(self.pid) {
             return Err(InjectError::Exited { pid: self.pid });

@@ -28,12 +28,12 @@ pub enum SyscallReply {
     Returns(i64),
     /// Let the kernel execute the system call.
     Continue,
-    /// The response was already sent by [`reply_with_fd`].
+    /// The response to the intercepted system call was already sent by [`reply_with_fd`].
     AlreadySent,
 }
 
-/// Makes the supervisor and the intercepted process wake each other on the same CPU, which is faster than a
-/// cross-CPU wakeup (Linux 6.6).
+/// Makes the seccomp supervisor and the intercepted process wake each other on the same CPU, which is faster
+/// than a cross-CPU wakeup (Linux 6.6).
 pub fn enable_sync_wake_up(listener: BorrowedFd<'_>) {
     // SAFETY: the ioctl takes an integer. Older kernels reject it without side effects.
     let _known = unsafe { libc::ioctl(listener.as_raw_fd(), SET_FLAGS, SYNC_WAKE_UP) };
@@ -56,8 +56,8 @@ pub fn receive(listener: BorrowedFd<'_>) -> io::Result<InterceptedSyscall> {
     })
 }
 
-/// Returns whether the intercepted call is still pending. If it isn't, anything read about its process may be
-/// stale.
+/// Returns whether the system call that seccomp intercepted is still waiting for a response. If it isn't,
+/// anything read about its process may be stale.
 pub fn is_waiting(listener: BorrowedFd<'_>, call: &InterceptedSyscall) -> bool {
     // SAFETY: the request reads one 64-bit number, which outlives the call.
     unsafe { libc::ioctl(listener.as_raw_fd(), IS_VALID, &raw const call.id) == 0 }

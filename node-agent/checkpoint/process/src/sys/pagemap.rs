@@ -56,11 +56,12 @@ pub fn supports_categories(categories: u64) -> bool {
 pub mod flag {
     /// Write-protect the matching pages.
     pub const PROTECT: u64 = 1 << 0;
-    /// Fail with `EPERM` if a mapping isn't registered for asynchronous write protection.
+    /// Makes `PAGEMAP_SCAN` fail with `EPERM` if a mapping isn't registered for asynchronous userfaultfd
+    /// write protection.
     pub const ALL_REGISTERED: u64 = 1 << 1;
 }
 
-/// A run of contiguous pages with the same categories (`struct page_region`).
+/// A range of contiguous pages in the same `PAGEMAP_SCAN` categories (`struct page_region`).
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PageRegion {
@@ -88,7 +89,7 @@ pub struct PagemapScan {
 }
 
 impl PageRegion {
-    /// Encodes the region in its C memory layout.
+    /// Encodes the page range as a C `struct page_region`.
     pub fn encode(self) -> [u8; 24] {
         words([self.start, self.end, self.categories])
     }
@@ -115,7 +116,7 @@ impl PagemapScan {
         }
     }
 
-    /// Encodes the scan argument in its C memory layout.
+    /// Encodes the `PAGEMAP_SCAN` argument as a C `struct pm_scan_arg`.
     pub fn encode(self) -> [u8; 96] {
         words([
             self.size,
@@ -133,8 +134,8 @@ impl PagemapScan {
         ])
     }
 
-    /// Scans `span`. Returns the number of regions that were found, and the address at which the scan stopped. It stops
-    /// early when `regions` is full.
+    /// Runs the `PAGEMAP_SCAN` ioctl on the address range `span`. Returns the number of page regions that
+    /// were found, and the address at which the scan stopped. It stops early when `regions` is full.
     pub fn run(
         mut self,
         pagemap: BorrowedFd<'_>,
@@ -152,7 +153,7 @@ impl PagemapScan {
     }
 }
 
-/// Calls `look` with the address of a page in this process that was read but never written, and so maps the
+/// Calls `probe` with the address of a page in this process that was read but never written, and so maps the
 /// zero page.
 pub fn with_zero_page<T>(probe: impl FnOnce(u64) -> T) -> io::Result<T> {
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;

@@ -19,16 +19,16 @@ const WRITE_PROTECT: libc::c_ulong = 0xc018_aa06;
 /// The userfaultfd API version (`UFFD_API`).
 const API: u64 = 0xaa;
 
-/// The features `UFFD_FEATURE_EVENT_{FORK,REMAP,REMOVE,UNMAP}`.
+/// The userfaultfd features to enable: `UFFD_FEATURE_EVENT_{FORK,REMAP,REMOVE,UNMAP}`.
 const EVENTS: u64 = 1 << 1 | 1 << 2 | 1 << 3 | 1 << 6;
 
-/// The mode `UFFDIO_REGISTER_MODE_MISSING`.
+/// The userfaultfd registration mode `UFFDIO_REGISTER_MODE_MISSING`, which reports faults on missing pages.
 const MISSING: u64 = 1;
 
 /// The size of `struct uffd_msg`.
 const MESSAGE_BYTES: usize = 32;
 
-/// Maximum number of events per read.
+/// Maximum number of userfaultfd events per read.
 const EVENTS_PER_READ: usize = 16;
 
 /// The userfaultfd of one address space.
@@ -50,7 +50,7 @@ pub enum UffdEvent {
     Unmapped(Span),
 }
 
-/// A failed attempt to fill pages, with the progress made before the error.
+/// A failed attempt to fill missing pages through a userfaultfd, with the progress made before the error.
 #[derive(Debug)]
 pub struct FillError {
     /// Number of bytes filled from the start of the range.
@@ -105,8 +105,8 @@ impl Uffd {
         self.request(WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
     }
 
-    /// Reads the pending events. Fails if no descriptor can be allocated for a forked child's userfaultfd;
-    /// that event can then be read again later.
+    /// Reads the pending userfaultfd events. Fails if no descriptor can be allocated for a forked child's
+    /// userfaultfd; that event can then be read again later.
     pub fn read(&self) -> io::Result<Vec<UffdEvent>> {
         let mut buffer = [0_u8; EVENTS_PER_READ * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut buffer) {
@@ -137,7 +137,8 @@ fn last_errno() -> rustix::io::Errno {
     code.map_or(rustix::io::Errno::IO, rustix::io::Errno::from_raw_os_error)
 }
 
-/// Converts the kernel's result field to a byte count. A negative result is an errno and counts as 0.
+/// Converts the result field of `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` to a byte count. A negative result is an
+/// errno and counts as 0.
 fn bytes_filled(result: u64) -> u64 {
     u64::try_from(result.cast_signed()).unwrap_or(0)
 }

@@ -1,7 +1,7 @@
 //! The `VmFlags` names that `/proc/PID/smaps` uses for the flags of a mapping (proc_pid_smaps(5)).
 
-/// Flag names, indexed by bit. Unnamed bits and all bits above 31 have changed meaning between kernel
-/// versions.
+/// The `VmFlags` names of `/proc/PID/smaps`, indexed by bit. Unnamed bits and all bits above 31 are left out,
+/// because they have changed meaning between kernel versions.
 pub const VM_FLAG_NAMES: [&str; 32] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr", "rr", "dc",
     "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",

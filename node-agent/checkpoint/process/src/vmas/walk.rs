@@ -7,15 +7,15 @@ use std::os::fd::{AsFd, OwnedFd};
 use super::btf::{self, BtfTypes};
 use dray_linux::bpf::{self, IteratorScope, SEQ_WRITE, insn};
 
-/// BTF names of the iterator and of the struct that it iterates over.
+/// BTF names of the kernel's BPF iterator over memory mappings, and of the struct that it iterates over.
 const ITERATOR: &str = "bpf_iter_task_vma";
 const MAPPING: &str = "vm_area_struct";
 
 /// Size of the record that the BPF program writes per mapping: five 64-bit words.
 const RECORD_BYTES: usize = 40;
 
-/// Read buffer size. Kept small because the kernel fills the last read with repeated records, which takes
-/// time.
+/// Buffer size for reading memory mappings from the BPF iterator. Kept small because the kernel fills the
+/// rest of the last read by repeating the final mapping, which takes time.
 const READ_BUFFER_BYTES: usize = 100 * RECORD_BYTES;
 
 /// A loaded BPF iterator program that lists a process's mappings.
@@ -80,7 +80,7 @@ fn mapping(record: &[u8; RECORD_BYTES]) -> Vma {
     Vma { start, end, flags, offset_pages, path }
 }
 
-/// Builds the iterator program:
+/// Builds the BPF iterator program that emits one record per memory mapping:
 /// `if (vma) seq_write(meta->seq, {four members of vma, vma->vm_file ? its dentry : 0})`. The context holds
 /// pointers to `meta`, the task and the VMA; `seq` is the first member of `meta`.
 fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 23] {

@@ -1,4 +1,5 @@
-//! Evaluates the collected facts for process conditions that block a migration. Does no I/O.
+//! Finds process conditions that block a migration, from the information collected about a container. Does no
+//! I/O.
 
 use crate::preflight::deferred::DEFER_SECONDS_MAX;
 use crate::preflight::facts::{ContainerFacts, Descriptor, ProcessFacts};
@@ -6,8 +7,8 @@ use crate::preflight::report::{Blocker, ProcessCondition};
 
 /// Maximum number of queued signals per user that still allows a migration.
 pub(in crate::preflight) const QUEUED_SIGNALS_MAX: u64 = 10_000;
-/// Number of free file descriptors that a process needs. CRIU opens three in the process during a dump, and a
-/// restore needs one more.
+/// Number of free file descriptors that a process needs to be migrated. CRIU opens three in the process
+/// during a dump, and a restore needs one more.
 const FREE_DESCRIPTORS_MIN: u64 = 4;
 
 pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<Blocker> {

@@ -1,13 +1,14 @@
-//! Caps the memory used by one scan of a container. A duplicated file descriptor costs the container eight
-//! bytes, but makes the scan record its path, locks and watches again. Each fork duplicates all descriptors.
+//! Caps the memory used by one preflight scan of a container, which the container could otherwise inflate
+//! cheaply: a duplicated file descriptor costs it eight bytes, but makes the scan record its path, locks and
+//! watches again, and each fork duplicates all descriptors.
 
 use std::io;
 
-/// Maximum size of the facts collected about descriptors and mappings. Enough for about half a million
-/// sockets.
+/// Maximum memory for what a preflight scan records about a container's file descriptors and memory mappings.
+/// Enough for about half a million sockets.
 const FACTS_BYTES_MAX: usize = 256 << 20;
 
-/// Tracks the number of bytes that a scan has collected so far.
+/// Tracks how many bytes of memory a preflight scan of a container has used so far, to enforce a limit.
 #[derive(Debug, Default)]
 pub(in crate::preflight) struct MemoryBudget(usize);
 
@@ -17,7 +18,7 @@ impl MemoryBudget {
         self.check()
     }
 
-    /// Fails if the scan has exceeded its memory budget.
+    /// Fails if the preflight scan of a container has exceeded its memory limit.
     pub(in crate::preflight) fn check(&self) -> io::Result<()> {
         if self.0 <= FACTS_BYTES_MAX {
             return Ok(());

@@ -22,7 +22,7 @@ const SEMAPHORE: &str = "eventfd-semaphore";
 /// File system magic number of POSIX message queues (statfs(2)).
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
 
-/// The facts collected about one file descriptor.
+/// What the pre-migration (preflight) checks know about one open file descriptor.
 #[derive(Debug, Clone, Default)]
 pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) fd: i32,
@@ -53,11 +53,12 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) defer_accept: Option<DeferAcceptListener>,
     pub(in crate::preflight) is_unread_netlink: bool,
     pub(in crate::preflight) is_message_queue: bool,
-    /// Whether the file is an SQLite database that a migration would break (see [`database`]).
+    /// Whether the file is an open SQLite database that a migration would break by changing its inode number
+    /// (see [`database`]).
     pub(in crate::preflight) is_database: bool,
 }
 
-/// The facts collected about a socket.
+/// What the pre-migration (preflight) checks know about a socket.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::preflight) struct SocketFacts {
     pub(in crate::preflight) family: i32,
@@ -67,7 +68,7 @@ pub(in crate::preflight) struct SocketFacts {
     pub(in crate::preflight) has_ulp: bool,
 }
 
-/// Collects facts about all open file descriptors of a process.
+/// Inspects all open file descriptors of a process for the pre-migration (preflight) checks.
 pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Descriptor>> {
     let owner = sockets::FdOwner::open(pid)?;
     let mut found = Vec::new();

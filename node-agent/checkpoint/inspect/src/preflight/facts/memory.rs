@@ -44,7 +44,7 @@ impl MemoryUsage {
         Self { own_bytes, file_bytes, shared_bytes, anon_shared_bytes: 0 }
     }
 
-    /// Returns the number of bytes that the process needs on a target node.
+    /// Returns the memory, in bytes, that the process needs on a migration's target node.
     pub(in crate::preflight) fn total(&self) -> u64 {
         self.own_bytes + self.file_bytes + self.shared_bytes
     }

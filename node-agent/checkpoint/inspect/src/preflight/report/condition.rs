@@ -22,7 +22,8 @@ pub enum ProcessCondition {
     /// More than the given number of signals are queued. The time CRIU takes to read them grows
     /// quadratically.
     QueuedSignals(u64),
-    /// The given open file limit leaves too few free descriptors for those that CRIU opens in the process.
+    /// The process is so close to its open file limit (the value) that too few descriptors are left for those
+    /// that CRIU opens in it during a dump.
     NoDescriptors(u64),
     /// The process has an inotify watch on this deleted file. CRIU needs a path for each watch.
     DeletedWatch(PathBuf),
@@ -75,7 +76,7 @@ impl fmt::Display for ProcessCondition {
 }
 
 impl ProcessCondition {
-    /// Tells the user how to resolve the condition.
+    /// Tells the user how to stop this process state from blocking the migration.
     pub(super) fn advice(&self) -> &'static str {
         match self {
             Self::ChangedRoot(_) => "run the application as a child of a shell or of an init such as tini",

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum UnsupportedObject {
-    /// An anonymous inode of an unsupported type.
+    /// An anonymous inode (`anon_inode:`) of a type that CRIU can't checkpoint.
     Kernel {
         /// The inode's type, such as `io_uring`.
         kind: String,

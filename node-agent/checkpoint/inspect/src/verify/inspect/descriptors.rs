@@ -1,4 +1,5 @@
-//! Records the target and fdinfo (proc_pid_fdinfo(5)) of each file descriptor of a process.
+//! Records the symlink target and fdinfo (proc_pid_fdinfo(5)) of each file descriptor of a process, for
+//! comparison after a restore.
 
 use std::io;
 
@@ -26,7 +27,8 @@ const ALWAYS_WATCHED: u32 = (libc::EPOLLERR | libc::EPOLLHUP).cast_unsigned();
 /// The namespace types (namespaces(7)).
 const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
 
-/// Records the descriptors `fds` and returns the objects that need further inspection.
+/// Records the state of the file descriptors `fds`, and returns the kernel objects behind them (pipes,
+/// sockets and the like) that need further inspection.
 pub(super) fn record(
     process: Process,
     dir: &ProcDir,
@@ -61,14 +63,15 @@ pub(super) fn record(
     Ok(objects)
 }
 
-/// Describes a link such as `net:[4026532288]` without its inode number, which differs on the target.
+/// Describes a namespace symlink such as `net:[4026532288]` without its inode number, which a migration
+/// changes.
 fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
     let (kind, _) = link.split_once(":[").filter(|(kind, _)| NAMESPACES.contains(kind))?;
     let is_own = dir.link(&format!("ns/{kind}")).is_ok_and(|own| own == link);
     Some(format!("{} {kind} namespace", if is_own { "its own" } else { "another" }))
 }
 
-/// Records the facts in a descriptor's fdinfo and returns the descriptor's flags.
+/// Records the values in a file descriptor's fdinfo and returns the descriptor's open(2) flags.
 fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snapshot) -> i32 {
     let mut flags = 0;
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {

@@ -20,8 +20,8 @@ const GROWS_DOWN: u64 = 1 << 8;
 /// flag.
 const DONT_EXPAND: u64 = 1 << 18;
 
-/// A cache of mapped file names, keyed by [`vmas::Mapping::path`]. The processes of a container mostly map
-/// the same files.
+/// A cache of the names of memory-mapped files, keyed by [`vmas::Vma::path`]. The processes of a container
+/// mostly map the same files.
 #[derive(Default)]
 pub(super) struct FileNameCache(Mutex<BTreeMap<u64, Arc<str>>>);
 
@@ -109,9 +109,10 @@ fn bits(flags: &str) -> u64 {
     places.fold(0, |bits, place| bits | 1 << place)
 }
 
-/// Merges adjacent mappings and, on the source, drops kernel-created ones, which may differ on the target.
-/// The target keeps them: a task's original vDSO becomes ordinary memory on other kernels, and CRIU turns it
-/// back into the real vDSO when the task returns.
+/// Prepares memory mappings for comparison: merges adjacent ones and, on the migration's source, drops
+/// kernel-created ones, which may differ on the target. The target keeps them, because a mapping that was
+/// ordinary memory on the source may be kernel-created there: a task's original vDSO becomes ordinary memory
+/// on other kernels, and CRIU turns it back into the real vDSO when the task returns.
 fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
     all.retain(|mapping| side == Side::Target || !mapping.is_kernel_owned);
     all.dedup_by(|next, last| last.can_merge_with(next).then(|| last.end = next.end).is_some());

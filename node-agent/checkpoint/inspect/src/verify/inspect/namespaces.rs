@@ -14,8 +14,7 @@ use crate::verify::{Row, ipc};
 /// The mount options that restrict an application.
 const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
 
-/// Directories whose files aren't transferred with any file tree. `/dev/mqueue` lists the POSIX message
-/// queues.
+/// Container directories whose files a migration doesn't copy. `/dev/mqueue` lists the POSIX message queues.
 const UNTRANSFERRED_DIRS: [&str; 2] = ["/dev", "/dev/mqueue"];
 const FILES_MAX: usize = 1000;
 

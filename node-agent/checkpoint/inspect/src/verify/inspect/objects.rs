@@ -51,7 +51,7 @@ pub(super) struct OpenObject {
     kind: ObjectKind,
 }
 
-/// Container-wide data needed to inspect each open object.
+/// Container-wide data needed to inspect each open pipe, socket or other kernel object.
 pub(super) struct ObjectContext<'a> {
     pub(super) container: &'a Container,
     /// The first descriptor of each socket, keyed by the socket's inode.
@@ -94,7 +94,8 @@ impl OpenObject {
         Some(Self { holder, stat, kind })
     }
 
-    /// Returns the device and inode, if they uniquely identify this object.
+    /// Returns the device and inode, if they uniquely identify this kernel object (a pipe, socket or deleted
+    /// file).
     pub(super) fn identity(&self) -> Option<(u64, u64)> {
         matches!(self.kind, ObjectKind::Pipe | ObjectKind::Socket | ObjectKind::Deleted)
             .then_some((self.stat.st_dev, self.stat.st_ino))

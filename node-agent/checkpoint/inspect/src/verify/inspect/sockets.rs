@@ -20,7 +20,7 @@ use checkpoint_process::sys::{socket, unacknowledged_bytes};
 const KIND: &str = "family, type and protocol";
 pub(in crate::verify) const BACKLOG: &str = "the backlog";
 
-/// The poll(2) events that are recorded, each with its fact name.
+/// The poll(2) events that are recorded for a socket, each with the name under which it is recorded.
 pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
 const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
 const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
@@ -57,7 +57,8 @@ pub(super) fn record(
     }
 }
 
-/// Returns whether the snapshot records a descriptor as a non-listening TCP socket.
+/// Returns whether a file descriptor was a non-listening TCP socket, according to the state recorded before
+/// the dump.
 pub(in crate::verify) fn was_connection(had: &Snapshot, subject: FactSubject) -> bool {
     let is_tcp = |kind: &str| {
         [libc::AF_INET, libc::AF_INET6]

@@ -18,8 +18,8 @@ pub(in crate::verify) const TIMER_SLACK: &str = "timerslack_ns";
 /// The default timer slack of a thread.
 const DEFAULT_TIMER_SLACK_NS: &str = "50000";
 
-/// The `status` fields that are compared verbatim for each thread. The next list holds those for each
-/// process.
+/// The `/proc/PID/status` fields of each thread that must be identical before and after a migration.
+/// `PROCESS_FIELDS` lists those of each process.
 const THREAD_FIELDS: [(Row, &str); 8] = [
     (Row::Capabilities, "CapInh"),
     (Row::Capabilities, "CapPrm"),
@@ -131,8 +131,8 @@ fn inside(ids: &str, map: &IdMap) -> String {
     join_values(ids.split_ascii_whitespace().filter_map(|id| id.parse().ok()).map(|id| map.inside(id)))
 }
 
-/// Records each pending signal as a separate fact, because timers may add more. Skips `SIGSTOP`, which CRIU
-/// turns into a stopped state.
+/// Records each pending signal separately, so that extra signals from timers don't count as a difference
+/// after the restore. Skips `SIGSTOP`, which CRIU turns into a stopped state.
 fn record_pending_signals(subject: FactSubject, pending: u64, into: &mut Snapshot) {
     for signal in (1..=64).filter(|signal| pending >> (signal - 1) & 1 == 1 && *signal != libc::SIGSTOP) {
         into.record(Row::Signals, subject, format_args!("signal {signal}"), "pending");

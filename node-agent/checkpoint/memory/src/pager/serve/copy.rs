@@ -10,18 +10,18 @@ use checkpoint_process::sys::uffd::FillError;
 
 use super::{FaultServer, ServeError};
 
-/// How long the pager retries while the container is out of memory. This gives the OOM killer time to free
-/// some.
+/// How long to retry copying pages into a restored container while it is out of memory. This gives the OOM
+/// killer time to free some.
 pub(super) const OUT_OF_MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The outcome of an attempt to fill pages.
+/// The outcome of an attempt to copy pages into a restored process through userfaultfd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FillOutcome {
-    /// The pages are present.
+    /// The pages are now present in the restored process.
     Filled,
     /// A pending userfaultfd event must be read first.
     Retry,
-    /// Some of the pages are no longer registered, or they span several mappings.
+    /// Some of the pages are no longer registered with the userfaultfd, or they span several mappings.
     MappingChanged,
     /// The process has exited or called `exec`.
     ProcessGone,
@@ -32,7 +32,8 @@ pub(super) enum FillOutcome {
 }
 
 impl FaultServer<'_> {
-    /// Copies an extent page by page, skipping pages that are no longer registered.
+    /// Copies a range of pages into a restored process one at a time, skipping those that are no longer
+    /// registered with its userfaultfd.
     pub(super) fn copy_page_by_page(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         for page in pages(extent.span) {
             match self.copy(at, extent.within(page))? {
@@ -44,7 +45,8 @@ impl FaultServer<'_> {
         Ok(FillOutcome::Filled)
     }
 
-    /// Copies an extent from the store into a process, stopping at the first page that the kernel rejects.
+    /// Copies a range of pages from the page store into a restored process, stopping at the first page that
+    /// the kernel rejects.
     pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         let client = &mut self.clients[at];
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());

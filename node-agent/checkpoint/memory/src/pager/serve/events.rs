@@ -13,14 +13,16 @@ use checkpoint_process::sys::uffd::UffdEvent;
 use super::super::space::MappingChange;
 use super::{Client, FaultServer, PollTimeout, ServeError};
 
-/// Minimum number of address spaces before the pager checks for exited processes.
+/// Minimum number of address spaces being filled before the pager (userfaultfd handler) looks for those of
+/// exited processes.
 pub(super) const PRUNE_THRESHOLD_MIN: usize = 32;
 
-/// Baseline allowance for the growth of the pager's memory, regardless of container size.
+/// How much the memory usage of the pager (userfaultfd handler) may always grow, regardless of container
+/// size.
 const GROWTH_BYTES: u64 = 256 << 20;
 
-/// Returns the memory budget for a pager that starts now. In the worst case each missing page becomes its own
-/// extent, which takes less than 1/64 of the page size.
+/// Returns the memory budget for a pager (userfaultfd handler) that starts now. In the worst case it must
+/// track each missing page as a separate range, which takes less than 1/64 of the page size.
 pub(super) fn memory_budget(missing_bytes: u64) -> u64 {
     peak_bytes() + GROWTH_BYTES + missing_bytes / 64
 }
@@ -31,7 +33,8 @@ fn peak_bytes() -> u64 {
 }
 
 impl FaultServer<'_> {
-    /// Polls for and processes messages from the kernel, the shim and the agent, waiting up to `pause`.
+    /// Polls for and processes userfaultfd events and messages from the container's shim and the node agent,
+    /// waiting up to `pause`.
     pub(super) fn poll_events(&mut self, pause: PollTimeout) -> Result<(), ServeError> {
         let wanted = |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
         let clients = self.clients.iter();
@@ -99,8 +102,8 @@ impl FaultServer<'_> {
         }
     }
 
-    /// Marks the address spaces of exited processes as gone. The kernel sends no event for that, and each one
-    /// holds a file descriptor.
+    /// Marks the address spaces of exited processes as gone, so that their userfaultfds get closed. The
+    /// kernel sends no userfaultfd event when a process exits.
     fn prune(&mut self) {
         self.clients.iter_mut().for_each(|client| client.gone = client.gone || client.uffd.has_exited());
         let alive = self.clients.iter().filter(|client| !client.gone).count();
