@@ -137,12 +137,7 @@ async fn serve(config: Config) -> Result<()> {
     let prober = Prober::new(&machine, &node, &probe_locks);
     let secret_updates = lifecycle.secrets.clone().run_updater(node.clone());
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
-    let parts = ActionContext {
-        source: source.clone(),
-        lifecycle,
-        target: target.clone(),
-        probe_locks: probe_locks.clone(),
-    };
+    let parts = ActionContext::new(lifecycle, &source, &target, &probe_locks);
     let task = NodeActor::restore(parts, ends, &contact).await?;
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);

@@ -372,13 +372,8 @@ impl ObservedState {
     pub fn observe(&mut self, id: &InstanceId, event: InstanceEvent, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
-            InstanceEvent::Removed => {
-                self.instances.remove(id);
-            }
-            InstanceEvent::RemoveFailed { message } => {
-                instance.message = message;
-                instance.enter(InstanceStage::Failed, now_ms);
-            }
+            InstanceEvent::Removed => drop(self.instances.remove(id)),
+            InstanceEvent::RemoveFailed { message } => failed(instance, message, now_ms),
             InstanceEvent::Started => mark_running(instance, now_ms),
             InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
             InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
@@ -400,15 +395,13 @@ impl ObservedState {
                 }
             }
             InstanceEvent::StartFailed { message } => {
-                instance.message = message;
                 instance.filling = false;
                 instance.consecutive_exits += 1;
-                instance.enter(InstanceStage::Failed, now_ms);
+                failed(instance, message, now_ms);
             }
             // The container may have exited in the meantime.
             InstanceEvent::StopFailed { message } if instance.stage == InstanceStage::Stopping => {
-                instance.message = message;
-                instance.enter(InstanceStage::Failed, now_ms);
+                failed(instance, message, now_ms)
             }
             InstanceEvent::StopFailed { .. } => {}
             InstanceEvent::Exited { exit, stable, reason } => {
@@ -442,10 +435,8 @@ impl ObservedState {
             }
             InstanceEvent::ThawFailed { message } => {
                 instance.message = message;
-                instance.enter(
-                    if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen },
-                    now_ms,
-                );
+                let stage = if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen };
+                instance.enter(stage, now_ms);
             }
         }
     }
@@ -564,4 +555,9 @@ impl Instance {
         }
         self.containers = now;
     }
+}
+
+fn failed(instance: &mut Instance, message: String, now_ms: u64) {
+    instance.message = message;
+    instance.enter(InstanceStage::Failed, now_ms);
 }

@@ -28,6 +28,17 @@ pub(crate) struct ActionContext {
     pub(crate) probe_locks: ProbeLocks,
 }
 
+impl ActionContext {
+    pub(crate) fn new(
+        lifecycle: Lifecycle,
+        source: &MigrationSource,
+        target: &MigrationTarget,
+        probe_locks: &ProbeLocks,
+    ) -> Self {
+        Self { lifecycle, source: source.clone(), target: target.clone(), probe_locks: probe_locks.clone() }
+    }
+}
+
 /// A reconciler action's name for log messages.
 pub(crate) fn name(action: &InstanceAction) -> &'static str {
     match action {
@@ -64,24 +75,7 @@ pub(crate) async fn perform(
             | InstanceAction::Checkpoint(_)
     );
     let event = match action {
-        InstanceAction::Start(task) => {
-            let (sender, start_reported) = oneshot::channel();
-            match cancellable(&cancel, start(&parts, &id, &task, start_reported)).await {
-                Ok(()) => {
-                    let health_status = probe::init_health(&parts.lifecycle.machine, &id, &task).await;
-                    parts.lifecycle.node.send_event(&id, InstanceEvent::HealthChanged(health_status)).await;
-                    parts.lifecycle.node.send_event(&id, InstanceEvent::Started).await;
-                    // The container's exit may be reported from now on. If the watcher is gone, it has
-                    // already reported the exit.
-                    let _ = sender.send(());
-                    None
-                }
-                Err(error) => Some(error.downcast().map_or_else(
-                    |error| InstanceEvent::StartFailed { message: format!("{error:#}") },
-                    InstanceEvent::InitFailed,
-                )),
-            }
-        }
+        InstanceAction::Start(task) => start_and_report(&parts, &id, &task, &cancel).await,
         InstanceAction::StopSidecar(name) => {
             cancel.run_until_cancelled(lifecycle::stop_sidecar(&parts.lifecycle, &id, &name)).await;
             Some(InstanceEvent::SidecarHandled)
@@ -160,4 +154,24 @@ where
         done = work => done,
         () = cancel.cancelled() => Err(anyhow!("cancelled because the assignment changed")),
     }
+}
+
+/// Starts a task, and reports its health before its start. Returns the event to send if the start failed.
+async fn start_and_report(
+    parts: &ActionContext,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    cancel: &CancellationToken,
+) -> Option<InstanceEvent> {
+    let (sender, start_reported) = oneshot::channel();
+    if let Err(error) = cancellable(cancel, start(parts, id, task, start_reported)).await {
+        let failed = |error| InstanceEvent::StartFailed { message: format!("{error:#}") };
+        return Some(error.downcast().map_or_else(failed, InstanceEvent::InitFailed));
+    }
+    let health = probe::init_health(&parts.lifecycle.machine, id, task).await;
+    parts.lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
+    parts.lifecycle.node.send_event(id, InstanceEvent::Started).await;
+    // The container's exit may be reported from now on. If the watcher is gone, it has already reported the exit.
+    let _ = sender.send(());
+    None
 }

@@ -145,7 +145,7 @@ impl CheckpointJob<'_> {
         let (path, name) = (self.path.to_owned(), self.assigned.checkpoint.clone());
         failpoint::reach(&self.source.machine.config.name, "checkpoint-written").await?;
         let finish = move |store: &CheckpointStore| {
-            writer.finish(&CheckpointTrailer { at_ms, stats: stats })?;
+            writer.finish(&CheckpointTrailer { at_ms, stats })?;
             let file = describe(&path, at_ms)?;
             store.commit(&path, &name, &file)?;
             Ok(file)

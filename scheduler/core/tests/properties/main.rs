@@ -404,6 +404,11 @@ impl World {
         Ok(())
     }
 
+    fn image(&self, pick: u8) -> Option<String> {
+        let images = self.state.images();
+        images.keys().nth(usize::from(pick) % images.len().max(1)).cloned()
+    }
+
     fn witness_op(&self, settle: bool) -> Op {
         if settle {
             return Op::PruneWitnessSets { since: self.state.witnesses().since() };
@@ -521,11 +526,7 @@ impl World {
             }
             Input::Witnesses { settle } => self.witness_op(*settle),
             Input::Import { node: n, digest } => import(*n, *digest),
-            Input::DeleteImage { pick } => {
-                let references: Vec<&String> = self.state.images().keys().collect();
-                let reference = references.get(usize::from(*pick) % references.len().max(1))?;
-                Op::DeleteImage { reference: (*reference).clone() }
-            }
+            Input::DeleteImage { pick } => Op::DeleteImage { reference: self.image(*pick)? },
             Input::RaiseVersion
             | Input::Plan
             | Input::SyncTasks { .. }
