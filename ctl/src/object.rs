@@ -161,7 +161,7 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// Returns the object's representation for `-o json` and `-o yaml`. [`crate::output::view`] defines the
+    /// Returns the object's representation for `-o json` and `-o yaml`. [`crate::render::view`] defines the
     /// conventions.
     fn view(&self) -> impl Serialize
     where

@@ -30,7 +30,7 @@ pub(crate) enum ShimRequest {
     Status,
     /// Stream a [`ShimEvent`] for every change of the container's state, starting with the current state.
     Subscribe,
-    /// Stream the container's output on this connection ([`super::attached`]). The reply carries the
+    /// Stream the container's output on this connection ([`crate::shim::attached`]). The reply carries the
     /// container's stdin descriptor, if there is one.
     Attach,
     /// Create the container's cgroup, namespaces and root filesystem from `spec.json`, and keep its init

@@ -124,7 +124,7 @@ impl PreparedRestore {
     }
 
     /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
-    /// it. Starting earlier would withhold packets from the task while it still runs.
+    /// it. Starting earlier would hold back packets from the task while it still runs.
     pub(crate) async fn on_source_frozen(&mut self) -> Result<()> {
         if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.buffering) {
             // Set the flag first: if the migration is canceled during the kernel call, the packets must still

@@ -22,7 +22,7 @@ impl ClusterVersion {
     pub const FIRST: ClusterVersion = ClusterVersion(1);
     /// The highest cluster version that this release supports.
     pub const LATEST: ClusterVersion = ClusterVersion::FIRST;
-    /// A future cluster version that exists only in tests. It adds only [`Op::TestNextVersion`].
+    /// A future cluster version that exists only in tests. It adds only `Op::TestNextVersion`.
     pub const TEST_NEXT: ClusterVersion = ClusterVersion::LATEST.next();
 
     /// Creates a cluster version from a number received from another process.

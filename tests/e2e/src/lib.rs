@@ -3,13 +3,13 @@
 //!
 //! - [`cluster`] starts and stops a cluster through `clusterctl local`.
 //! - [`client`] is a Redis client that must see no errors during migrations.
-//! - [`faults`] injects faults at known points, and [`link`] limits the nodes' bandwidth.
+//! - [`cluster::faults`] injects faults at known points, and [`link`] limits the nodes' bandwidth.
 //! - [`load`] packages and queries `dray-load`, a workload that verifies its own state.
 //! - [`soak`] runs random migrations with random faults.
 //! - [`app_fixture`] runs a real application with a client container, and [`postgres`] verifies PostgreSQL with
 //!   pgbench and SQL.
-//! - [`audit`] checks what actually runs on the nodes, independently of what the cluster reports.
-//! - [`leaks`] compares the host's resources before and after a test.
+//! - [`cluster::audit`] checks what actually runs on the nodes, independently of what the cluster reports.
+//! - [`cluster::leaks`] compares the host's resources before and after a test.
 //!
 //! The harness doesn't sleep for results: [`wait`] polls a condition until a deadline.
 

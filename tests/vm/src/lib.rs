@@ -4,9 +4,9 @@
 //! - [`payload`] builds the installation disk, [`machine`] boots and powers off VMs, and [`guest`] runs
 //!   commands in them.
 //! - [`cluster`] installs Dray on three VMs as described in `docs/install.md`.
-//! - [`kernel`] holds the single-VM tests.
-//! - [`steps`] holds the three-VM tests, including rolling upgrades (`upgrade`), power failures ([`power`])
-//!   and migration between kernel versions ([`crossing`]).
+//! - [`steps::kernel`] holds the single-VM tests.
+//! - [`steps`] holds the three-VM tests, including rolling upgrades (`upgrade`), power failures ([`steps::power`])
+//!   and migration between kernel versions ([`steps::crossing`]).
 //!
 //! `image/build.sh` builds the VM images.
 

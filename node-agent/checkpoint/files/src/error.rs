@@ -74,7 +74,7 @@ pub enum TreeApplyError {
     Diverged,
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// A received file has a type, owner or extended attribute that the [`TreePolicy`] forbids.
+    /// A received file has a type, owner or extended attribute that the [`crate::TreePolicy`] forbids.
     #[error("rejected transferred file {path:?}: it {reason}")]
     Forbidden { path: PathBuf, reason: String },
     #[error("destination directory {path} is not empty")]

@@ -11,7 +11,7 @@ use checkpoint_fixups::locks::HeldLock;
 use checkpoint_fixups::terminals::Terminal;
 
 /// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory. CRIU
-/// ignores the file. The target node reads at most [`bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
+/// ignores the file. The target node reads at most [`checkpoint_process::bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
 /// TiB of memory.
 pub(crate) const CONTENTS_FILE: &str = "dray-contents.json";
 

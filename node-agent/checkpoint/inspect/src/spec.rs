@@ -77,7 +77,7 @@ pub struct RestoreSpec {
     pub connections: TcpRestoreMode,
     /// How much of the restored container is verified.
     pub verify: VerifyMode,
-    /// The namespaces shared with the task's main container. See [`Prepared::set_main_init`].
+    /// The namespaces shared with the task's main container. See `set_main_init`.
     pub shares: Option<SharedNamespaces>,
 }
 

@@ -1,6 +1,6 @@
 //! Forwards a container's output to attached clients.
 //!
-//! After [`super::protocol::ShimRequest::Attach`], the connection carries packets whose first byte is a type tag.
+//! After [`crate::protocol::ShimRequest::Attach`], the connection carries packets whose first byte is a type tag.
 //! The container never blocks on a client. A slow client loses output and receives a gap marker instead.
 
 use std::io;

@@ -241,7 +241,7 @@ pub(crate) fn disk(bytes: u64) -> ResourceAmounts {
 }
 
 /// Whether a task's node has reported that the task no longer runs. This frees the task's reserved resources,
-/// so the task can't run again until it is placed anew, under a new fencing epoch.
+/// so the task can't run again until it is rescheduled, under a new fencing epoch.
 pub(crate) fn has_stopped(task: &Task) -> bool {
     matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited)
 }
