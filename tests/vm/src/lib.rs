@@ -6,7 +6,7 @@
 //! - [`cluster`] installs Dray on three VMs as described in `docs/install.md`.
 //! - [`steps::kernel`] holds the single-VM tests.
 //! - [`steps`] holds the three-VM tests, including rolling upgrades (`upgrade`), power failures ([`steps::power`])
-//!   and migration between kernel versions ([`steps::crossing`]).
+//!   and migration between kernel versions ([`steps::cross_kernel`]).
 //!
 //! `image/build.sh` builds the VM images.
 
